@@ -10,7 +10,7 @@
 use titan::{Cluster, Command};
 
 /// The search stops when the step size falls to this value.
-const SMALLEST_STEP: f64 = 1e-3;
+const MIN_STEP: f64 = 1e-3;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     titan::init();
@@ -23,26 +23,26 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut minimum = f64::INFINITY;
     let mut step = 1.0;
     tasks.add(best.clone());
-    while step > SMALLEST_STEP {
-        let mut is_better = false;
+    while step > MIN_STEP {
+        let mut has_improved = false;
         // The loop exits when every task of this round has finished.
         for task in tasks.by_ref() {
             let task = task?;
             let result = task.text().parse().map_err(|_| format!("expected a number, got {:?}", task.text()))?;
             if result < minimum {
                 minimum = result;
-                is_better = true;
+                has_improved = true;
                 best = task.values.iter().map(|value| value.to_string_lossy().parse()).collect::<Result<_, _>>()?;
             }
         }
-        if !is_better {
+        if !has_improved {
             step /= 2.0;
         }
         for index in 0..best.len() {
-            for change in [-step, step] {
-                let mut next = best.clone();
-                next[index] += change;
-                tasks.add(next);
+            for delta in [-step, step] {
+                let mut candidate = best.clone();
+                candidate[index] += delta;
+                tasks.add(candidate);
             }
         }
     }

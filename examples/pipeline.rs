@@ -1,4 +1,4 @@
-//! Runs a batch file, and continues it in a later run of the program.
+//! Starts a batch from a batch file, and finishes it in a later invocation of the program.
 //!
 //! ```sh
 //! cargo run --example pipeline -- run examples/etl.toml            # on the local machine
@@ -12,21 +12,23 @@ use titan::{Batch, BatchFile, BatchState, Cluster, Error, Run, TaskStatus};
 
 fn main() -> ExitCode {
     titan::init();
-    let arguments: Vec<String> = std::env::args().skip(1).collect();
-    dispatch(&arguments).unwrap_or_else(|error| {
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    dispatch(&args).unwrap_or_else(|error| {
         eprintln!("pipeline: {error}");
         ExitCode::from(2)
     })
 }
 
-fn dispatch(arguments: &[String]) -> Result<ExitCode, Error> {
-    match arguments {
-        [verb, file, hosts @ ..] if verb == "run" => follow(BatchFile::new(file).start(&cluster(hosts)?)?),
-        [verb, file, hosts @ ..] if verb == "detach" => {
-            println!("{}", BatchFile::new(file).detach(&cluster(hosts)?)?.id());
+fn dispatch(args: &[String]) -> Result<ExitCode, Error> {
+    match args {
+        [subcommand, file, hosts @ ..] if subcommand == "run" => {
+            follow(BatchFile::new(file).start(&select_cluster(hosts)?)?)
+        }
+        [subcommand, file, hosts @ ..] if subcommand == "detach" => {
+            println!("{}", BatchFile::new(file).detach(&select_cluster(hosts)?)?.id());
             Ok(ExitCode::SUCCESS)
         }
-        [verb, id] if verb == "finish" => {
+        [subcommand, id] if subcommand == "finish" => {
             let batch = Batch::open(id)?;
             let status = batch.status()?;
             follow(match status.state {
@@ -39,7 +41,7 @@ fn dispatch(arguments: &[String]) -> Result<ExitCode, Error> {
     }
 }
 
-fn cluster(hosts: &[String]) -> Result<Cluster, Error> {
+fn select_cluster(hosts: &[String]) -> Result<Cluster, Error> {
     if hosts.is_empty() { Ok(Cluster::local()) } else { Cluster::from_hosts(hosts) }
 }
 

@@ -9,8 +9,7 @@
 
 use titan::{Cluster, Command};
 
-/// Number of candidates tested per round.
-const CANDIDATES: u64 = 8;
+const CANDIDATES_PER_ROUND: u64 = 8;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     titan::init();
@@ -25,7 +24,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut tasks = Command::shell(command).start(&cluster)?;
     while low < high {
         let gap = high - low;
-        let step = gap.div_ceil(CANDIDATES);
+        let step = gap.div_ceil(CANDIDATES_PER_ROUND);
         for number in (low..high).step_by(usize::try_from(step)?) {
             tasks.add(number);
         }

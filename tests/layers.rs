@@ -1,29 +1,29 @@
-//! Checks that the top-level modules of each crate form layers: no module depends on itself
-//! through others.
+//! Checks that there are no dependency cycles among the top-level modules of each crate.
 //!
-//! The dependencies are read from the `crate::` and `super::` paths in the source, unit tests
-//! included.
+//! Dependencies are extracted from the `crate::` and `super::` paths in the source code, including unit tests.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// For each top-level module, the modules that it uses and the files that use them.
-type Graph = BTreeMap<String, BTreeMap<String, BTreeSet<String>>>;
+/// Maps each top-level module to the modules that it depends on, and each dependency to the files that cause it.
+type ModuleGraph = BTreeMap<String, BTreeMap<String, BTreeSet<String>>>;
 
 #[test]
-fn the_modules_of_each_crate_form_no_cycle() {
-    let internal = fs::read_dir(workspace().join("crates")).unwrap().map(|entry| entry.unwrap().path());
-    let top_level = ["titan-cli", "titan-agent", "titan-proto", "kernels", "titan"].map(|name| workspace().join(name));
-    let cycles: Vec<String> = internal.chain(top_level).flat_map(|package| cycles(&package)).collect();
+fn crate_modules_have_no_dependency_cycles() {
+    let internal_crates = fs::read_dir(workspace_root().join("crates")).unwrap().map(|entry| entry.unwrap().path());
+    let top_level_crates =
+        ["titan-cli", "titan-agent", "titan-proto", "kernels", "titan"].map(|name| workspace_root().join(name));
+    let cycles: Vec<String> =
+        internal_crates.chain(top_level_crates).flat_map(|package| describe_cycles(&package)).collect();
     assert!(cycles.is_empty(), "{}", cycles.join("\n"));
 }
 
 #[test]
-fn the_public_crate_hides_no_module() {
-    for file in source_files(&workspace().join("titan/src")) {
-        let hidden = hides_module(&tokens(&read(&file)));
-        assert!(!hidden, "{} has a `#[doc(hidden)]` module", file.display());
+fn public_crate_has_no_hidden_modules() {
+    for file in source_files(&workspace_root().join("titan/src")) {
+        let has_hidden_module = hides_module(&tokenize(&read_source(&file)));
+        assert!(!has_hidden_module, "{} has a `#[doc(hidden)]` module", file.display());
     }
 }
 
@@ -36,8 +36,8 @@ fn grouped_and_relative_paths_count_as_dependencies() {
         mod tests { use super::super::sibling; use super::super::super::e; }
         fn f() { super::super::g::h(); }
     ";
-    let used = used_names(&tokens(source), 2);
-    assert_eq!(used, ["a", "b", "c", "d", "e", "g"]);
+    let names = used_root_names(&tokenize(source), 2);
+    assert_eq!(names, ["a", "b", "c", "d", "e", "g"]);
 }
 
 #[test]
@@ -47,38 +47,38 @@ fn comments_and_literals_do_not_count_as_dependencies() {
         /* /* nested */ crate::b */
         fn f<'a>() { ('"', '\'', "\" crate::c", r#"" crate::d \"#, crate::e) }
     "##;
-    assert_eq!(used_names(&tokens(source), 1), ["e"]);
+    assert_eq!(used_root_names(&tokenize(source), 1), ["e"]);
 }
 
 #[test]
-fn a_hidden_module_is_told_from_other_hidden_items() {
-    let hides = |source| hides_module(&tokens(source));
+fn hidden_modules_are_distinguished_from_other_hidden_items() {
+    let hides = |source| hides_module(&tokenize(source));
     assert!(hides("#[doc(hidden)] #[cfg(unix)] pub mod a;"));
     assert!(hides("#![doc(hidden)] use b;"));
     assert!(!hides("#[doc(hidden)] pub fn a() {} pub mod b;"));
 }
 
 #[test]
-fn a_cycle_is_reported_with_its_modules_in_order() {
-    let mut graph = Graph::new();
+fn cycle_lists_modules_in_order() {
+    let mut graph = ModuleGraph::new();
     for (from, to) in [("a", "b"), ("b", "c"), ("c", "b"), ("c", "d")] {
-        let uses = graph.entry(from.to_owned()).or_default();
-        uses.insert(to.to_owned(), BTreeSet::new());
+        let dependencies = graph.entry(from.to_owned()).or_default();
+        dependencies.insert(to.to_owned(), BTreeSet::new());
     }
     assert_eq!(shortest_cycle(&graph, "a"), None);
     assert_eq!(shortest_cycle(&graph, "b"), Some(vec!["b", "c", "b"]));
 }
 
 /// Returns lines that describe the cycles in a crate.
-fn cycles(package: &Path) -> Vec<String> {
+fn describe_cycles(package: &Path) -> Vec<String> {
     let graph = module_graph(&package.join("src"));
-    let mut reported = BTreeSet::new();
+    let mut reported_cycles = BTreeSet::new();
     let mut lines = Vec::new();
     for module in graph.keys() {
         let Some(cycle) = shortest_cycle(&graph, module) else {
             continue;
         };
-        if !reported.insert(cycle.iter().copied().collect::<BTreeSet<_>>()) {
+        if !reported_cycles.insert(cycle.iter().copied().collect::<BTreeSet<_>>()) {
             continue;
         }
         lines.push(format!("{}: {}", package.display(), cycle.join(" -> ")));
@@ -90,56 +90,57 @@ fn cycles(package: &Path) -> Vec<String> {
 }
 
 /// Returns the shortest path from `start` back to itself, including both ends.
-fn shortest_cycle<'a>(graph: &'a Graph, start: &'a str) -> Option<Vec<&'a str>> {
+fn shortest_cycle<'a>(graph: &'a ModuleGraph, start: &'a str) -> Option<Vec<&'a str>> {
     let mut visited = BTreeSet::new();
     let mut paths = VecDeque::from([vec![start]]);
     while let Some(path) = paths.pop_front() {
-        let uses = graph.get(*path.last()?);
-        for next in uses.into_iter().flat_map(BTreeMap::keys) {
-            let longer = [path.as_slice(), &[next.as_str()]].concat();
+        let dependencies = graph.get(*path.last()?);
+        for next in dependencies.into_iter().flat_map(BTreeMap::keys) {
+            let extended_path = [path.as_slice(), &[next.as_str()]].concat();
             if next == start {
-                return Some(longer);
+                return Some(extended_path);
             }
             if visited.insert(next) {
-                paths.push_back(longer);
+                paths.push_back(extended_path);
             }
         }
     }
     None
 }
 
-fn module_graph(source: &Path) -> Graph {
-    let mut graph = Graph::new();
-    for file in source_files(source) {
-        let relative = file.strip_prefix(source).expect("the file is in `src`");
-        let relative = relative.display().to_string();
-        let path = relative.trim_end_matches(".rs").trim_end_matches("/mod");
+fn module_graph(src_dir: &Path) -> ModuleGraph {
+    let mut graph = ModuleGraph::new();
+    for file in source_files(src_dir) {
+        let relative_path = file.strip_prefix(src_dir).expect("the file is in `src`");
+        let relative_path = relative_path.display().to_string();
+        let path = relative_path.trim_end_matches(".rs").trim_end_matches("/mod");
         if matches!(path, "lib" | "main") {
             continue;
         }
         let module = path.split_once('/').map_or(path, |(first, _)| first);
-        let uses = graph.entry(module.to_owned()).or_default();
-        for name in used_names(&tokens(&read(&file)), path.split('/').count()) {
+        let dependencies = graph.entry(module.to_owned()).or_default();
+        for name in used_root_names(&tokenize(&read_source(&file)), path.split('/').count()) {
             if name != module {
-                uses.entry(name).or_default().insert(relative.clone());
+                dependencies.entry(name).or_default().insert(relative_path.clone());
             }
         }
     }
-    assert!(!graph.is_empty(), "{} has no modules", source.display());
+    assert!(!graph.is_empty(), "{} has no modules", src_dir.display());
     graph
 }
 
-/// Returns the names in the crate root that are used by a file `file_depth` modules below it.
-fn used_names(tokens: &[String], file_depth: usize) -> Vec<String> {
+/// Returns the names that a file references in the crate root. `file_depth` is the number of module levels between the
+/// root and the file.
+fn used_root_names(tokens: &[String], file_depth: usize) -> Vec<String> {
     let tokens: Vec<&str> = tokens.iter().map(String::as_str).collect();
     let mut names = Vec::new();
-    // One entry for each open brace: whether it opens an inline module.
-    let mut braces = Vec::new();
+    // One entry per open brace, which is `true` if the brace opens an inline module.
+    let mut open_braces = Vec::new();
     for (index, &token) in tokens.iter().enumerate() {
         let (before, mut rest) = tokens.split_at(index);
         match token {
-            "{" => braces.push(matches!(before, [.., "mod", _])),
-            "}" => _ = braces.pop(),
+            "{" => open_braces.push(matches!(before, [.., "mod", _])),
+            "}" => _ = open_braces.pop(),
             "crate" => {
                 if let [_, ":", ":", path @ ..] = rest {
                     names.extend(first_segments(path));
@@ -151,7 +152,7 @@ fn used_names(tokens: &[String], file_depth: usize) -> Vec<String> {
                     levels += 1;
                     rest = path;
                 }
-                if levels == file_depth + braces.iter().filter(|&&inline| inline).count() {
+                if levels == file_depth + open_braces.iter().filter(|&&is_module| is_module).count() {
                     names.extend(first_segments(rest));
                 }
             }
@@ -192,13 +193,13 @@ fn hides_module(tokens: &[String]) -> bool {
 }
 
 /// Splits Rust source into words and punctuation marks, dropping comments and literals.
-fn tokens(source: &str) -> Vec<String> {
+fn tokenize(source: &str) -> Vec<String> {
     let mut tokens = Vec::new();
     let mut rest = source.trim_start();
     while let Some(first) = rest.chars().next() {
         let length = comment_length(rest).or_else(|| literal_length(rest)).unwrap_or_else(|| {
-            let word = rest.find(|c: char| !c.is_alphanumeric() && c != '_');
-            let length = word.unwrap_or(rest.len()).max(first.len_utf8());
+            let word_end = rest.find(|c: char| !c.is_alphanumeric() && c != '_');
+            let length = word_end.unwrap_or(rest.len()).max(first.len_utf8());
             tokens.push(rest[..length].to_owned());
             length
         });
@@ -232,14 +233,14 @@ fn literal_length(text: &str) -> Option<usize> {
     let unprefixed = text.strip_prefix(['b', 'c']).unwrap_or(text);
     if let Some(raw) = unprefixed.strip_prefix('r') {
         let quoted = raw.trim_start_matches('#');
-        let closing = format!("\"{}", &raw[..raw.len() - quoted.len()]);
-        let (_, after) = quoted.strip_prefix('"')?.split_once(&closing)?;
+        let closing_delimiter = format!("\"{}", &raw[..raw.len() - quoted.len()]);
+        let (_, after) = quoted.strip_prefix('"')?.split_once(&closing_delimiter)?;
         return Some(text.len() - after.len());
     }
     let mut chars = unprefixed.chars();
     let quote = chars.next().filter(|c| matches!(c, '"' | '\''))?;
-    let mut ahead = chars.clone();
-    let is_lifetime = quote == '\'' && ahead.next() != Some('\\') && ahead.next() != Some('\'');
+    let mut lookahead = chars.clone();
+    let is_lifetime = quote == '\'' && lookahead.next() != Some('\\') && lookahead.next() != Some('\'');
     if is_lifetime {
         return None;
     }
@@ -267,10 +268,10 @@ fn source_files(directory: &Path) -> Vec<PathBuf> {
     files
 }
 
-fn read(file: &Path) -> String {
+fn read_source(file: &Path) -> String {
     fs::read_to_string(file).unwrap_or_else(|error| panic!("cannot read {}: {error}", file.display()))
 }
 
-fn workspace() -> PathBuf {
+fn workspace_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }

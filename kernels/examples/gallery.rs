@@ -1,53 +1,55 @@
-//! Every view and every palette as small pictures: `cargo run --release -p kernels --example gallery -- DIR [WxH]`.
+//! Renders a thumbnail of every view with every palette.
+//!
+//! Usage: `cargo run --release -p kernels --example gallery -- DIR [WxH]`
 
 use kernels::mandelbrot::{PALETTE_NAMES, views};
-use kernels::{Cancel, Kernel, Outputs, Request, Results};
+use kernels::{CancelFlag, Kernel, OutputFactory, PlanRequest, ResultReader};
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 /// Writes each output to the same file.
-struct OneFile(PathBuf);
+struct SingleFileOutput(PathBuf);
 
-impl Outputs for OneFile {
-    fn create(&mut self, _output: &str, _file: Option<&str>) -> io::Result<Box<dyn Write + Send>> {
+impl OutputFactory for SingleFileOutput {
+    fn create(&mut self, _output: &str, _file_name: Option<&str>) -> io::Result<Box<dyn Write + Send>> {
         Ok(Box::new(File::create(&self.0)?))
     }
 }
 
-/// The only result of a picture of one tile.
-struct OneTile(Vec<u8>);
+/// The result of rendering an image as a single tile.
+struct SingleTileResult(Vec<u8>);
 
-impl Results for OneTile {
+impl ResultReader for SingleTileResult {
     fn read_at(&self, _task: u32, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
-        let from = offset as usize;
-        buffer.copy_from_slice(&self.0[from..from + buffer.len()]);
+        let start = offset as usize;
+        buffer.copy_from_slice(&self.0[start..start + buffer.len()]);
         Ok(())
     }
 }
 
 fn main() -> io::Result<()> {
-    let mut arguments = std::env::args().skip(1);
-    let folder = PathBuf::from(arguments.next().unwrap_or_else(|| ".".to_owned()));
-    let size = arguments.next().unwrap_or_else(|| "480x360".to_owned());
-    std::fs::create_dir_all(&folder)?;
+    let mut args = std::env::args().skip(1);
+    let dir = PathBuf::from(args.next().unwrap_or_else(|| ".".to_owned()));
+    let size = args.next().unwrap_or_else(|| "480x360".to_owned());
+    std::fs::create_dir_all(&dir)?;
     for view in views::NAMES {
         for palette in PALETTE_NAMES {
-            render(&folder, view, palette, &size)?;
+            render(&dir, view, palette, &size)?;
         }
     }
     Ok(())
 }
 
-fn render(folder: &Path, view: &str, palette: &str, size: &str) -> io::Result<()> {
+fn render(dir: &Path, view: &str, palette: &str, size: &str) -> io::Result<()> {
     let options = [("view", view), ("palette", palette), ("size", size), ("tiles", "1x1")];
     let options = options.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
-    let request = Request { options, outputs: ["output".to_owned()].into(), slots: 1 };
+    let request = PlanRequest { options, outputs: ["output".to_owned()].into(), slots: 1 };
     let plan = kernels::mandelbrot::Mandelbrot.plan(&request).map_err(io::Error::other)?;
     let compute = kernels::mandelbrot::Mandelbrot.load(&plan.params()).map_err(io::Error::other)?;
-    let result = OneTile(compute.compute(0, &Cancel::default()).map_err(io::Error::other)?);
-    let mut sink = plan.sink(Box::new(OneFile(folder.join(format!("{view}-{palette}.png")))))?;
-    sink.completed(0, &result)?;
+    let result = SingleTileResult(compute.compute(0, &CancelFlag::default()).map_err(io::Error::other)?);
+    let mut sink = plan.create_sink(Box::new(SingleFileOutput(dir.join(format!("{view}-{palette}.png")))))?;
+    sink.on_completed(0, &result)?;
     sink.finish()?;
     Ok(())
 }

@@ -1,8 +1,8 @@
-//! What the decoders of the built-in kernels' parameters share.
+//! Shared helpers for decoding the parameters of built-in kernels.
 
 use crate::{ComputeError, OptionError};
 
-/// Reason why bytes are not valid parameters of a built-in kernel.
+/// An error from decoding a built-in kernel's parameters.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum ParamsError {
@@ -19,15 +19,15 @@ pub enum ParamsError {
     #[error("unknown {field} {value}")]
     Unknown { field: &'static str, value: u8 },
     #[error("invalid sample grid size {0}")]
-    Samples(u32),
+    InvalidSampleGrid(u32),
     #[error("the data does not describe a view for 'titan explore'")]
-    NotASheet,
+    NotAnExploreView,
     #[error("the center must have the form RE,IM")]
-    CenterForm,
+    MalformedCenter,
     #[error("the center or width is not a number")]
     NotANumber,
     #[error("the last frame is narrower than 1e-5000")]
-    TooNarrow,
+    FrameTooNarrow,
     #[error(transparent)]
     OutOfRange(#[from] OptionError),
 }
@@ -38,7 +38,7 @@ impl From<ParamsError> for ComputeError {
     }
 }
 
-/// Returns the bytes of the field at an offset.
-pub(crate) fn field<const LENGTH: usize>(bytes: &[u8], offset: usize) -> [u8; LENGTH] {
+/// Copies the `LENGTH` bytes at `offset` into an array.
+pub(crate) fn read_field<const LENGTH: usize>(bytes: &[u8], offset: usize) -> [u8; LENGTH] {
     std::array::from_fn(|i| bytes[offset + i])
 }

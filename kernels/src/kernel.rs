@@ -25,24 +25,24 @@ pub trait Kernel: Sync {
     ///
     /// # Errors
     /// Returns the invalid option, the reason and a hint.
-    fn plan(&self, request: &Request) -> Result<Box<dyn Plan>, OptionError>;
+    fn plan(&self, request: &PlanRequest) -> Result<Box<dyn KernelPlan>, OptionError>;
 
-    /// The message shown after the kernel's name when planning is slow: what is running, and how to skip it.
-    fn planning(&self) -> &'static str {
+    /// The message shown after the kernel's name when planning is slow. It describes the slow step and how to skip it.
+    fn planning_message(&self) -> &'static str {
         "is planning its tasks"
     }
 
     /// Decodes a plan's parameters on the host that computes the tasks.
     ///
     /// # Errors
-    /// The bytes are not this kernel's parameters, or a value is out of range.
+    /// Fails if `params` is not in this kernel's format or contains an out-of-range value.
     fn load(&self, params: &[u8]) -> Result<Box<dyn Compute>, ComputeError>;
 }
 
-/// A user's request: the option values as typed, the requested outputs and the available concurrency.
+/// The input to [`Kernel::plan`]: unparsed option values, the requested outputs and the available concurrency.
 #[derive(Debug, Clone, Default)]
-pub struct Request {
-    /// The options that were set, by long name without dashes.
+pub struct PlanRequest {
+    /// The options that were set, keyed by long name without dashes.
     pub options: BTreeMap<String, String>,
     /// The outputs (by option name) that will be written.
     pub outputs: BTreeSet<String>,
@@ -50,10 +50,12 @@ pub struct Request {
     pub slots: u32,
 }
 
-impl Request {
-    /// Internal option that is set if the video goes to an encoder, which is told that the colors are BT.709. Without it they are
-    /// BT.601, because YUV4MPEG2 cannot name a color matrix and players assume that one.
-    pub const ENCODED: &str = "encoded";
+impl PlanRequest {
+    /// Name of an internal option that is set when the video is piped to an encoder.
+    ///
+    /// The encoder is configured for BT.709 colors. Without this option the kernel uses BT.601, because YUV4MPEG2
+    /// cannot specify a color matrix and players default to BT.601.
+    pub const ENCODED_OPTION: &str = "encoded";
 }
 
 /// An option that sets a parameter.
@@ -61,9 +63,11 @@ impl Request {
 pub struct OptionSpec {
     /// Long name without dashes.
     pub name: &'static str,
-    /// Placeholder for the value in help: `RE,IM`. Empty for a flag. For `FILE`, the kernel receives the
-    /// file's contents; for `NAME|FILE`, either the contents or one of the `choices`.
-    pub value: &'static str,
+    /// Placeholder for the value in help, such as `RE,IM`. Empty for a flag.
+    ///
+    /// For `FILE`, the kernel receives the file's contents. For `NAME|FILE`, it receives either the file's contents or
+    /// one of the `choices`.
+    pub value_name: &'static str,
     /// The default in command-line syntax, or `None` if there is no fixed default.
     pub default: Option<&'static str>,
     /// Help text, without a final period.
@@ -79,8 +83,8 @@ pub struct OutputSpec {
     pub name: &'static str,
     /// Short option.
     pub short: Option<char>,
-    /// Placeholder for the value in help: `FILE.png`.
-    pub value: &'static str,
+    /// Placeholder for the value in help, such as `FILE.png`.
+    pub value_name: &'static str,
     /// Default path, or `None` if the output is written only on request.
     pub default: Option<&'static str>,
     /// Whether the output is a file, a directory or a video.
@@ -89,31 +93,30 @@ pub struct OutputSpec {
     pub help: &'static str,
 }
 
-/// Form of an output on disk.
+/// The kind of file or directory that an output produces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OutputKind {
     /// One file.
     File,
     /// A directory that the sink fills with named files.
-    Folder,
-    /// A video. The sink writes YUV4MPEG2, and Titan encodes it according to the file extension. If encoding is
-    /// unavailable, the output `frames` is written instead: a directory with one image per frame.
-    Film {
-        /// Name of the fallback output.
-        frames: &'static str,
+    Directory,
+    /// A video. The sink writes YUV4MPEG2, and Titan encodes it according to the file extension.
+    Video {
+        /// Name of the output to write instead if no encoder is available: a directory with one image per frame.
+        fallback_output: &'static str,
     },
 }
 
 /// The tasks of a batch, planned before any host is contacted.
-pub trait Plan: Send {
-    /// Parameters that each host needs to compute any task; opaque outside the kernel.
+pub trait KernelPlan: Send {
+    /// Encodes the parameters that a host needs to compute any task. The format is private to the kernel.
     fn params(&self) -> Vec<u8>;
 
-    /// Number of tasks; they are 0..tasks().
-    fn tasks(&self) -> u32;
+    /// Number of tasks. Tasks are indexed from 0.
+    fn task_count(&self) -> u32;
 
-    /// One line about a task for `--dry-run`: number, then what it covers, separated by tabs.
-    fn describe(&self, task: u32) -> String;
+    /// Formats a task for `--dry-run` as one tab-separated line: its index, followed by the work that it covers.
+    fn describe_task(&self, task: u32) -> String;
 
     /// Maximum size of the task's result, in bytes.
     fn result_bytes(&self, task: u32) -> u64;
@@ -121,13 +124,13 @@ pub trait Plan: Send {
     /// Peak memory of one task, including its result, in bytes.
     fn task_memory_bytes(&self) -> u64;
 
-    /// Hint for when a task needs more memory than a slot has: `use --tiles auto`.
+    /// Hint shown when a task needs more memory than a slot has, such as `use --tiles auto`.
     fn smaller_tasks_hint(&self) -> &'static str;
 
-    /// Hint for when the results and outputs exceed the free disk space: `use a smaller --size`.
+    /// Hint shown when the results and outputs exceed the free disk space, such as `use a smaller --size`.
     fn smaller_batch_hint(&self) -> &'static str;
 
-    /// An upper estimate of the disk space that the requested outputs need: (option name, bytes).
+    /// Returns an upper bound on the size of each requested output, as `(option name, bytes)` pairs.
     fn output_bytes(&self) -> Vec<(&'static str, u64)>;
 
     /// Frame rate, if the output is a video.
@@ -136,137 +139,146 @@ pub trait Plan: Send {
     }
 
     /// Number of frames, if the output is a video.
-    fn frames(&self) -> Option<u32> {
+    fn frame_count(&self) -> Option<u32> {
         None
     }
 
-    /// Width and height in pixels, if this output is a PNG image. Titan converts such an output according to the file extension.
+    /// Returns the width and height in pixels if `output` is a PNG image. Titan converts such outputs to the format of
+    /// the file extension.
     fn image_size(&self, _output: &str) -> Option<(u32, u32)> {
         None
     }
 
-    /// Data that planning has computed and that tasks need too. Local agents pass it to [`Compute::preload`].
-    fn precomputed(&self) -> Option<Vec<u8>> {
+    /// Returns data computed during planning that tasks can reuse. Local agents pass it to [`Compute::preload`].
+    fn precomputed_data(&self) -> Option<Vec<u8>> {
         None
     }
 
-    /// Messages for the user about what the plan has chosen or ignored.
+    /// Returns messages for the user about values that the plan chose or options that it ignored.
     fn notices(&self) -> Vec<String> {
         Vec::new()
     }
 
     /// Returns option values that were expensive to compute. Adding them to the request produces the same plan faster.
-    fn found(&self) -> Vec<(&'static str, String)> {
+    fn resolved_options(&self) -> Vec<(&'static str, String)> {
         Vec::new()
     }
 
-    /// Makes the sink that writes the outputs.
+    /// Creates the sink that writes the outputs.
     ///
     /// # Errors
-    /// An output couldn't be created.
-    fn sink(&self, outputs: Box<dyn Outputs>) -> io::Result<Box<dyn Sink>>;
+    /// Fails if an output cannot be created.
+    fn create_sink(&self, outputs: Box<dyn OutputFactory>) -> io::Result<Box<dyn ResultSink>>;
 }
 
-/// A plan loaded on a host.
+/// Computes the tasks of a plan on a host. Created by [`Kernel::load`].
 pub trait Compute: Send + Sync {
-    /// Takes the data of [`Plan::precomputed`]. It saves time and never changes a result.
+    /// Loads the data from [`KernelPlan::precomputed_data`]. This is only an optimization and never changes a result.
     fn preload(&self, _precomputed: &[u8]) {}
 
     /// Computes one task on the calling thread, checking `cancel` at least every 100 ms.
     ///
     /// # Errors
-    /// Cancelled, or the task can't be computed.
-    fn compute(&self, task: u32, cancel: &Cancel) -> Result<Vec<u8>, ComputeError>;
+    /// Fails if `cancel` is set or the task cannot be computed.
+    fn compute(&self, task: u32, cancel: &CancelFlag) -> Result<Vec<u8>, ComputeError>;
 }
 
-/// Takes results in any order and writes outputs. Never sees where a result was computed.
-pub trait Sink: Send {
-    /// Announces that this task's result can be read from `results`. Each task is announced once, either here or by
-    /// [`Sink::missing`]. The sink writes everything that has become writable.
+/// Assembles task results, which arrive in any order, into output files.
+pub trait ResultSink: Send {
+    /// Records that the task's result is available in `results`, and writes any output that is now ready.
+    ///
+    /// Each task is reported exactly once, either here or through [`ResultSink::on_missing`].
     ///
     /// # Errors
-    /// A result couldn't be read or an output couldn't be written.
-    fn completed(&mut self, task: u32, results: &dyn Results) -> io::Result<()>;
+    /// Fails if a result cannot be read or an output cannot be written.
+    fn on_completed(&mut self, task: u32, results: &dyn ResultReader) -> io::Result<()>;
 
-    /// Announces that this task will never have a result. The sink marks the gap in the output.
+    /// Records that the task will never have a result. The sink marks the gap in the output.
     ///
     /// # Errors
-    /// An output couldn't be written.
-    fn missing(&mut self, task: u32, results: &dyn Results) -> io::Result<()>;
+    /// Fails if an output cannot be written.
+    fn on_missing(&mut self, task: u32, results: &dyn ResultReader) -> io::Result<()>;
 
-    /// Returns the task's part of the live preview, which is no larger than the given width and height in pixels.
-    /// Called before the task is announced.
+    /// Renders the task's region of the live preview. The full preview fits within `max_size` (width and height in
+    /// pixels). Called before [`ResultSink::on_completed`] for the same task.
     ///
     /// # Errors
-    /// The result couldn't be read.
-    fn preview(&self, _task: u32, _results: &dyn Results, _most: (u32, u32)) -> io::Result<Option<Piece>> {
+    /// Fails if the result cannot be read.
+    fn preview(
+        &self,
+        _task: u32,
+        _results: &dyn ResultReader,
+        _max_size: (u32, u32),
+    ) -> io::Result<Option<PreviewPatch>> {
         Ok(None)
     }
 
-    /// Called once, after every task was announced: finalizes all outputs.
+    /// Finalizes all outputs. Called after every task has been reported.
     ///
     /// # Errors
-    /// An output couldn't be written.
+    /// Fails if an output cannot be written.
     fn finish(self: Box<Self>) -> io::Result<SinkReport>;
 }
 
-/// A part of the live preview.
+/// A rectangular region of the live preview.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Piece {
-    /// Width and height of the whole preview, in pixels.
-    pub whole: (u32, u32),
-    /// Offset of this part from the top left corner.
-    pub at: (u32, u32),
-    /// Size of this part.
+pub struct PreviewPatch {
+    /// Width and height of the full preview, in pixels.
+    pub preview_size: (u32, u32),
+    /// Offset of the patch from the preview's top left corner.
+    pub offset: (u32, u32),
+    /// Width and height of the patch.
     pub size: (u32, u32),
-    /// Its pixels row by row, three bytes each.
+    /// The patch's pixels in row-major order, three bytes each.
     pub rgb: Vec<u8>,
 }
 
-/// Read access to the results that have been announced.
-pub trait Results {
-    /// Fills `buffer` from `offset` within that task's result.
+/// Random access to the results of completed tasks.
+pub trait ResultReader {
+    /// Fills `buffer` with the bytes at `offset` in the task's result.
     ///
     /// # Errors
-    /// The result is missing or too short.
+    /// Fails if the result is missing or too short.
     fn read_at(&self, task: u32, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
 }
 
-/// Creates outputs by the name of their option.
-pub trait Outputs: Send {
-    /// Opens an output for sequential writing: `file` is None for an output of kind
-    /// [`OutputKind::File`], and a plain file name for one of kind [`OutputKind::Folder`].
-    /// Dropping the writer closes the file; it gets its final name when the batch ends.
+/// Creates the files that a sink writes to.
+pub trait OutputFactory: Send {
+    /// Opens the output of the option named `output` for sequential writing.
+    ///
+    /// `file_name` is `None` for an [`OutputKind::File`], and the name of a file in the directory for an
+    /// [`OutputKind::Directory`]. Dropping the writer closes the file. The file is renamed to its final path when the
+    /// batch finishes.
     ///
     /// # Errors
-    /// The file can't be created.
-    fn create(&mut self, output: &str, file: Option<&str>) -> io::Result<Box<dyn io::Write + Send>>;
+    /// Fails if the file cannot be created.
+    fn create(&mut self, output: &str, file_name: Option<&str>) -> io::Result<Box<dyn io::Write + Send>>;
 }
 
-/// Totals that a sink reports at the end, for the summary, such as `pixels` and `iterations`.
+/// Totals that a sink contributes to the batch summary, such as `pixels` and `iterations`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SinkReport {
-    /// Name and total.
+    /// The name and value of each total.
     pub totals: Vec<(&'static str, u64)>,
 }
 
-/// Flag that tells a computation to stop. It is set once and polled.
+/// A cancellation flag that computations poll. Once set, it is never cleared.
 #[derive(Debug, Default)]
-pub struct Cancel(AtomicBool);
+pub struct CancelFlag(AtomicBool);
 
-impl Cancel {
-    /// Asks the computation to stop.
+impl CancelFlag {
+    /// Requests cancellation.
     pub fn set(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
 
-    /// True if the computation should stop.
+    /// Returns `true` if cancellation was requested.
     pub fn is_set(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 }
 
-/// The error of a computation that fails only if [`Cancel`] is set.
+/// The error type of computations that can fail only by being cancelled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Cancelled;
 
@@ -276,25 +288,25 @@ impl From<Cancelled> for ComputeError {
     }
 }
 
-/// Reason why a task has no result.
+/// An error that prevents a task from producing a result.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ComputeError {
-    /// [`Cancel`] was set.
+    /// The [`CancelFlag`] was set.
     #[error("cancelled")]
     Cancelled,
-    /// The parameter bytes are not this kernel's.
+    /// The encoded parameters are not valid for this kernel.
     #[error("invalid parameters: {reason}")]
     BadParams {
-        /// What is wrong.
+        /// Why the parameters are invalid.
         reason: String,
     },
-    /// The task's index is outside the plan.
-    #[error("no task {task}: the task count is {tasks}")]
+    /// The task index is out of range.
+    #[error("no task {task}: the task count is {task_count}")]
     NoSuchTask {
         /// The requested index.
         task: u32,
         /// The number of tasks in the plan.
-        tasks: u32,
+        task_count: u32,
     },
     /// The computation ended without a usable result.
     #[error("{reason}")]
@@ -310,7 +322,7 @@ pub enum ComputeError {
 pub struct OptionError {
     /// Long name of the option, without dashes.
     pub option: String,
-    /// What is wrong.
+    /// Why the value is invalid.
     pub reason: String,
     /// How to fix the value.
     pub hint: Option<String>,

@@ -1,55 +1,60 @@
-//! Pure compute that is built into titan and its agents: parameters in, bytes out, no I/O.
+//! The computations built into Titan and its agents. Kernels are pure: they map parameters to bytes without I/O.
 //!
-//! A kernel runs in two places. On the local machine it turns options into a [`Plan`] (how many tasks, what each of them is, which
-//! outputs) and its [`Sink`] turns results, in whatever order they arrive, into named outputs. On a host it turns the
-//! plan's parameter bytes into a [`Compute`] that computes one task at a time on one thread.
+//! On the local machine, a kernel turns options into a [`KernelPlan`], which defines the tasks and the outputs. The
+//! plan's [`ResultSink`] assembles results, which arrive in any order, into those outputs. On each host, the kernel
+//! decodes the plan's parameters into a [`Compute`], which computes each task on a single thread.
 //!
 //! # Layers
-//! A module uses only those of earlier layers, and no kernel uses another.
+//! A module depends only on earlier layers, and no kernel depends on another.
 //!
-//! 1. [`kernel`]: the traits of kernels, and the types in them; `simd`: chooses the instruction set.
-//! 2. [`picture`]: image writers: banded PNG and `.npy`; [`Prepared`]: a value computed once and shared by all tasks on a host;
-//!    `decode`: errors in encoded parameters; `task_state`: which results a sink has.
-//! 3. `typed`: reads the values of options, in the same way for every kernel.
+//! 1. [`kernel`] defines the kernel traits and their types. `simd` selects the instruction set.
+//! 2. Shared building blocks:
+//!    - [`raster`]: PNG and `.npy` writers.
+//!    - [`SharedOnceCell`]: a value computed once and shared by all tasks on a host.
+//!    - `decode`: helpers for decoding parameters.
+//!    - `result_state`: tracks which results a sink has received.
+//! 3. `option_parser` parses option values consistently across kernels.
 //! 4. The kernels:
 //!    - [`mandelbrot`]: escape times of z ← z² + c, as images and videos.
 //!    - [`weather`]: a shallow-water ensemble simulation.
 //!    - [`noop`]: empty tasks, for measuring scheduling overhead.
-//! 5. [`measure`]: measures kernel throughput against the CPU's peak.
+//! 5. [`benchmark`] measures kernel throughput against the CPU's peak.
 //!
 //! To add a kernel, write one module and list it in [`KERNELS`].
 
 #![deny(unsafe_code)]
 
+pub mod benchmark;
 mod decode;
 pub mod kernel;
 pub mod mandelbrot;
-pub mod measure;
 pub mod noop;
-pub mod picture;
-mod prepared;
+mod option_parser;
+pub mod raster;
+mod result_state;
+mod shared_cell;
 mod simd;
-mod task_state;
-mod typed;
 pub mod weather;
 
 pub use decode::ParamsError;
-pub use prepared::Prepared;
+pub use shared_cell::SharedOnceCell;
 
 pub use kernel::{
-    Cancel, Compute, ComputeError, Kernel, OptionError, OptionSpec, OutputKind, OutputSpec, Outputs, Piece, Plan,
-    Request, Results, Sink, SinkReport,
+    CancelFlag, Compute, ComputeError, Kernel, KernelPlan, OptionError, OptionSpec, OutputFactory, OutputKind,
+    OutputSpec, PlanRequest, PreviewPatch, ResultReader, ResultSink, SinkReport,
 };
 
-/// Version of the kernels' results. It is part of the identity of stored tasks, so it does not follow the package version:
-/// changing it prevents `titan resume` and `--reuse` from matching earlier batches.
+/// Version of the kernels' output.
+///
+/// This is part of the identity of stored tasks, so it is independent of the package version. Changing it prevents
+/// `titan resume` and `--reuse` from matching earlier batches.
 pub const VERSION: &str = "0.1.0";
 
 /// All built-in kernels.
 pub static KERNELS: &[&dyn Kernel] =
     &[&mandelbrot::Mandelbrot, &mandelbrot::zoom::Zoom, &weather::Weather, &noop::Noop];
 
-/// Finds the kernel with this name.
+/// Looks up a built-in kernel by name.
 pub fn find(name: &str) -> Option<&'static dyn Kernel> {
     KERNELS.iter().copied().find(|kernel| kernel.name() == name)
 }

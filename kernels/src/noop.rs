@@ -1,26 +1,25 @@
-//! Tasks that do nothing, to measure the cost of a task itself.
+//! The `noop` kernel: empty tasks for measuring scheduling overhead.
 
 use std::io;
 
 use crate::decode::ParamsError;
-use crate::typed::{given, number, refused};
+use crate::option_parser::{option_error, parse_number, parse_option};
 use crate::{
-    Cancel, Compute, ComputeError, Kernel, OptionError, OptionSpec, OutputSpec, Outputs, Plan, Request, Results, Sink,
-    SinkReport,
+    CancelFlag, Compute, ComputeError, Kernel, KernelPlan, OptionError, OptionSpec, OutputFactory, OutputSpec,
+    PlanRequest, ResultReader, ResultSink, SinkReport,
 };
 
-/// Name of the option for the number of tasks, and that number without the option.
-const TASKS: &str = "tasks";
-const DEFAULT_TASKS: u32 = 100_000;
+const TASKS_OPTION: &str = "tasks";
+const DEFAULT_TASK_COUNT: u32 = 100_000;
 
 /// The kernel whose tasks do nothing.
 #[derive(Debug, Clone, Copy)]
 pub struct Noop;
 
-/// A number of such tasks. It serves as the plan, as the computation on a host, and as the sink.
+/// A set of empty tasks. With nothing to compute or write, one type serves as the plan, the computation and the sink.
 #[derive(Debug, Clone, Copy)]
-struct Nothing {
-    tasks: u32,
+struct NoopTasks {
+    task_count: u32,
 }
 
 impl Kernel for Noop {
@@ -39,8 +38,8 @@ impl Kernel for Noop {
 
     fn options(&self) -> &'static [OptionSpec] {
         &[OptionSpec {
-            name: TASKS,
-            value: "N",
+            name: TASKS_OPTION,
+            value_name: "N",
             default: Some("100000"),
             help: "Number of tasks, from 1 to 100000000",
             choices: &[],
@@ -51,31 +50,32 @@ impl Kernel for Noop {
         &[]
     }
 
-    fn plan(&self, request: &Request) -> Result<Box<dyn Plan>, OptionError> {
+    fn plan(&self, request: &PlanRequest) -> Result<Box<dyn KernelPlan>, OptionError> {
         let hint = "expected an integer from 1 to 100000000";
-        let tasks = given(request, TASKS, number, hint)?.unwrap_or(DEFAULT_TASKS);
-        match (1..=100_000_000).contains(&tasks) {
-            true => Ok(Box::new(Nothing { tasks })),
-            false => Err(refused(TASKS, format!("{tasks} is out of range"), hint)),
+        let task_count = parse_option(request, TASKS_OPTION, parse_number, hint)?.unwrap_or(DEFAULT_TASK_COUNT);
+        match (1..=100_000_000).contains(&task_count) {
+            true => Ok(Box::new(NoopTasks { task_count })),
+            false => Err(option_error(TASKS_OPTION, format!("{task_count} is out of range"), hint)),
         }
     }
 
     fn load(&self, params: &[u8]) -> Result<Box<dyn Compute>, ComputeError> {
-        let tasks = params.try_into().map_err(|_| ParamsError::WrongLength { expected: 4, actual: params.len() })?;
-        Ok(Box::new(Nothing { tasks: u32::from_le_bytes(tasks) }))
+        let count_bytes =
+            params.try_into().map_err(|_| ParamsError::WrongLength { expected: 4, actual: params.len() })?;
+        Ok(Box::new(NoopTasks { task_count: u32::from_le_bytes(count_bytes) }))
     }
 }
 
-impl Plan for Nothing {
+impl KernelPlan for NoopTasks {
     fn params(&self) -> Vec<u8> {
-        self.tasks.to_le_bytes().to_vec()
+        self.task_count.to_le_bytes().to_vec()
     }
 
-    fn tasks(&self) -> u32 {
-        self.tasks
+    fn task_count(&self) -> u32 {
+        self.task_count
     }
 
-    fn describe(&self, task: u32) -> String {
+    fn describe_task(&self, task: u32) -> String {
         format!("{task}\tno-op")
     }
 
@@ -99,26 +99,26 @@ impl Plan for Nothing {
         Vec::new()
     }
 
-    fn sink(&self, _outputs: Box<dyn Outputs>) -> io::Result<Box<dyn Sink>> {
+    fn create_sink(&self, _outputs: Box<dyn OutputFactory>) -> io::Result<Box<dyn ResultSink>> {
         Ok(Box::new(*self))
     }
 }
 
-impl Compute for Nothing {
-    fn compute(&self, task: u32, _cancel: &Cancel) -> Result<Vec<u8>, ComputeError> {
-        match task < self.tasks {
+impl Compute for NoopTasks {
+    fn compute(&self, task: u32, _cancel: &CancelFlag) -> Result<Vec<u8>, ComputeError> {
+        match task < self.task_count {
             true => Ok(Vec::new()),
-            false => Err(ComputeError::NoSuchTask { task, tasks: self.tasks }),
+            false => Err(ComputeError::NoSuchTask { task, task_count: self.task_count }),
         }
     }
 }
 
-impl Sink for Nothing {
-    fn completed(&mut self, _task: u32, _results: &dyn Results) -> io::Result<()> {
+impl ResultSink for NoopTasks {
+    fn on_completed(&mut self, _task: u32, _results: &dyn ResultReader) -> io::Result<()> {
         Ok(())
     }
 
-    fn missing(&mut self, _task: u32, _results: &dyn Results) -> io::Result<()> {
+    fn on_missing(&mut self, _task: u32, _results: &dyn ResultReader) -> io::Result<()> {
         Ok(())
     }
 
@@ -131,23 +131,27 @@ impl Sink for Nothing {
 mod tests {
     use super::*;
 
-    fn planned(tasks: &str) -> Result<Box<dyn Plan>, OptionError> {
-        Noop.plan(&crate::typed::request(&[(TASKS, tasks)], &[]))
+    fn plan_tasks(task_count: &str) -> Result<Box<dyn KernelPlan>, OptionError> {
+        Noop.plan(&crate::option_parser::test_request(&[(TASKS_OPTION, task_count)], &[]))
     }
 
     #[test]
-    fn tasks_do_nothing_and_are_as_many_as_asked_for() {
-        let plan = planned("3").unwrap();
+    fn plans_requested_number_of_empty_tasks() {
+        let plan = plan_tasks("3").unwrap();
         let compute = Noop.load(&plan.params()).unwrap();
-        let done: Vec<_> = (0..4).map(|task| compute.compute(task, &Cancel::default())).collect();
-        assert_eq!((plan.tasks(), &done[..3]), (3, &[Ok(vec![]), Ok(vec![]), Ok(vec![])][..]));
-        assert_eq!(done[3], Err(ComputeError::NoSuchTask { task: 3, tasks: 3 }));
+        let results: Vec<_> = (0..4).map(|task| compute.compute(task, &CancelFlag::default())).collect();
+        assert_eq!((plan.task_count(), &results[..3]), (3, &[Ok(vec![]), Ok(vec![]), Ok(vec![])][..]));
+        assert_eq!(results[3], Err(ComputeError::NoSuchTask { task: 3, task_count: 3 }));
     }
 
     #[test]
-    fn other_numbers_and_parameters_are_refused() {
-        for tasks in ["0", "-1", "many", "100000001"] {
-            assert_eq!(planned(tasks).err().map(|error| error.option), Some(TASKS.to_owned()), "{tasks}");
+    fn rejects_invalid_task_counts_and_params() {
+        for task_count in ["0", "-1", "many", "100000001"] {
+            assert_eq!(
+                plan_tasks(task_count).err().map(|error| error.option),
+                Some(TASKS_OPTION.to_owned()),
+                "{task_count}"
+            );
         }
         assert!(Noop.load(b"abc").is_err());
     }

@@ -1,39 +1,40 @@
-//! Chooses the instruction set that computes: the best that this CPU has, or the one that `TITAN_SIMD` names.
+//! Selects the instruction set at runtime: the fastest that the CPU supports, unless `TITAN_SIMD` overrides it.
 
 use std::sync::OnceLock;
 
 /// An instruction set that kernels are compiled for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Simd {
-    /// Plain Rust; fused operations by `f64::mul_add`.
+    /// Scalar code that uses `f64::mul_add` for fused multiply-add.
     Portable,
-    /// AVX2 with FMA, BMI and POPCNT: four points a vector.
+    /// AVX2 with FMA, BMI and POPCNT: four `f64` lanes.
     Avx2,
-    /// AVX-512F: eight points a vector.
+    /// AVX-512F: eight `f64` lanes.
     Avx512,
-    /// NEON of aarch64: two points a vector.
+    /// NEON on aarch64: two `f64` lanes.
     Neon,
 }
 
 impl Simd {
-    /// Every set, the fastest first.
+    /// All instruction sets, fastest first.
     const ALL: [Self; 4] = [Self::Neon, Self::Avx512, Self::Avx2, Self::Portable];
 
-    /// Returns the set to use here: the one that `TITAN_SIMD` names, if this CPU has it, and otherwise the fastest.
-    pub fn chosen() -> Self {
-        static CHOSEN: OnceLock<Simd> = OnceLock::new();
-        *CHOSEN.get_or_init(|| {
-            let forced = std::env::var("TITAN_SIMD").ok().and_then(|name| Self::named(&name));
-            forced.unwrap_or(Self::fastest()).supported()
+    /// Returns the instruction set named by `TITAN_SIMD` if the CPU supports it, and otherwise the fastest available
+    /// one.
+    pub fn selected() -> Self {
+        static SELECTED: OnceLock<Simd> = OnceLock::new();
+        *SELECTED.get_or_init(|| {
+            let requested_simd = std::env::var("TITAN_SIMD").ok().and_then(|name| Self::from_name(&name));
+            requested_simd.unwrap_or(Self::fastest()).or_fallback()
         })
     }
 
-    /// Every set that this CPU has, the fastest first.
+    /// Returns the instruction sets that the CPU supports, fastest first.
     pub fn available() -> impl Iterator<Item = Self> {
         Self::ALL.into_iter().filter(|simd| simd.is_available())
     }
 
-    /// The set's name, as `TITAN_SIMD` has it.
+    /// Returns the name used in `TITAN_SIMD`.
     pub fn name(self) -> &'static str {
         match self {
             Self::Portable => "portable",
@@ -43,12 +44,12 @@ impl Simd {
         }
     }
 
-    /// This set if the CPU has it, and otherwise the fastest that it has.
-    pub(crate) fn supported(self) -> Self {
+    /// Returns `self` if the CPU supports it, and otherwise the fastest available instruction set.
+    pub(crate) fn or_fallback(self) -> Self {
         if self.is_available() { self } else { Self::fastest() }
     }
 
-    fn named(name: &str) -> Option<Self> {
+    fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|simd| simd.name() == name)
     }
 
@@ -60,7 +61,7 @@ impl Simd {
     fn is_available(self) -> bool {
         match self {
             Self::Portable => true,
-            // The others came with it or before it.
+            // FMA, BMI and POPCNT were introduced no later than AVX2.
             Self::Avx2 => {
                 is_x86_feature_detected!("avx2")
                     && is_x86_feature_detected!("fma")
@@ -90,16 +91,16 @@ mod tests {
     }
 
     #[test]
-    fn every_set_is_found_by_its_name() {
+    fn names_round_trip() {
         for simd in Simd::ALL {
-            assert_eq!(Simd::named(simd.name()), Some(simd));
+            assert_eq!(Simd::from_name(simd.name()), Some(simd));
         }
-        assert_eq!(Simd::named("mmx"), None);
+        assert_eq!(Simd::from_name("mmx"), None);
     }
 
     #[test]
-    fn a_set_that_is_missing_is_replaced_by_one_that_is_there() {
-        assert!(Simd::ALL.into_iter().all(|simd| simd.supported().is_available()));
-        assert!(Simd::chosen().is_available());
+    fn unavailable_instruction_set_falls_back_to_available_one() {
+        assert!(Simd::ALL.into_iter().all(|simd| simd.or_fallback().is_available()));
+        assert!(Simd::selected().is_available());
     }
 }

@@ -1,9 +1,9 @@
-//! Compares `titan map /bin/true` with a loop that only spawns and waits, with `xargs -P`, and with other builds of Titan.
+//! Compares `titan map /bin/true` with a bare spawn-and-wait loop, with `xargs -P`, and with other builds of Titan.
 //!
-//! `cargo bench --workspace --bench commands [-- OTHER_TITAN…]` runs them in turn, so that a change in the machine's speed
-//! affects all alike.
+//! `cargo bench --workspace --bench commands [-- OTHER_TITAN…]` interleaves the programs, so that changes in the
+//! machine's speed affect all of them equally.
 //!
-//! Target: at least 0.85 of the loop's speed.
+//! Target: at least 0.85 times the speed of the loop.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Instant;
 use std::{env, io, thread};
 
-use titan_tests::program::titan;
+use titan_tests::program::titan_path;
 
 const PROGRAM: &str = "/bin/true";
 const TASKS: u32 = 10_000;
@@ -20,22 +20,25 @@ const ROUNDS: usize = 11;
 
 fn main() -> io::Result<()> {
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))?;
-    let values = directory.path().join("values");
+    let values_file = directory.path().join("values");
     let cores = thread::available_parallelism()?.get();
-    fs::write(&values, (0..TASKS).map(|value| format!("{value}\n")).collect::<String>())?;
-    let others = env::args().skip(1).filter(|word| !word.starts_with('-')).map(PathBuf::from);
-    let builds = [titan().to_path_buf()].into_iter().chain(others);
-    let mut commands: Vec<Command> = builds.map(|build| map(&build, directory.path())).collect();
+    fs::write(&values_file, (0..TASKS).map(|value| format!("{value}\n")).collect::<String>())?;
+    let other_builds = env::args().skip(1).filter(|arg| !arg.starts_with('-')).map(PathBuf::from);
+    let builds = [titan_path().to_path_buf()].into_iter().chain(other_builds);
+    let mut commands: Vec<Command> = builds.map(|build| map_command(&build, directory.path())).collect();
     commands.push(Command::new("xargs"));
-    commands.last_mut().expect("it was just added").args(["-n1", &format!("-P{cores}"), PROGRAM]);
+    commands.last_mut().expect("xargs was just pushed").args(["-n1", &format!("-P{cores}"), PROGRAM]);
 
     let mut rates = Vec::new();
     let mut ratios = vec![Vec::new(); commands.len()];
     for _ in 0..ROUNDS {
-        let baseline = seconds(|| spawn_loop(cores))?;
-        rates.push(f64::from(TASKS) / baseline);
+        let baseline_seconds = measure_seconds(|| spawn_loop(cores))?;
+        rates.push(f64::from(TASKS) / baseline_seconds);
         for (command, ratios) in commands.iter_mut().zip(&mut ratios) {
-            ratios.push(baseline / seconds(|| run(command.stdin(File::open(&values)?).stderr(Stdio::null())))?);
+            ratios.push(
+                baseline_seconds
+                    / measure_seconds(|| run(command.stdin(File::open(&values_file)?).stderr(Stdio::null())))?,
+            );
         }
     }
     rates.sort_by(f64::total_cmp);
@@ -48,17 +51,17 @@ fn main() -> io::Result<()> {
     Ok(())
 }
 
-fn map(titan: &Path, state: &Path) -> Command {
+fn map_command(titan: &Path, state_dir: &Path) -> Command {
     let mut command = Command::new(titan);
-    command.args(["map", "--local", "--", PROGRAM]).env("XDG_STATE_HOME", state);
+    command.args(["map", "--local", "--", PROGRAM]).env("XDG_STATE_HOME", state_dir);
     command
 }
 
 /// Calls `posix_spawn` and `waitpid` on each core, without pipes.
 fn spawn_loop(cores: usize) -> io::Result<()> {
-    let started = AtomicU32::new(0);
+    let spawn_count = AtomicU32::new(0);
     let work = || {
-        while started.fetch_add(1, Ordering::Relaxed) < TASKS {
+        while spawn_count.fetch_add(1, Ordering::Relaxed) < TASKS {
             run(Command::new(PROGRAM).arg("1"))?;
         }
         Ok(())
@@ -74,7 +77,7 @@ fn run(command: &mut Command) -> io::Result<()> {
     if status.success() { Ok(()) } else { Err(io::Error::other(format!("{command:?}: {status}"))) }
 }
 
-fn seconds(work: impl FnOnce() -> io::Result<()>) -> io::Result<f64> {
+fn measure_seconds(work: impl FnOnce() -> io::Result<()>) -> io::Result<f64> {
     let started = Instant::now();
     work().map(|()| started.elapsed().as_secs_f64())
 }

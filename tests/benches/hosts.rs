@@ -1,62 +1,65 @@
-//! Runs `titan bench hosts` over links of several kinds: real sshd in network namespaces. Needs root.
+//! Runs `titan bench hosts` over links of various bandwidths and latencies, using real sshd in network namespaces.
+//! Needs root.
 //!
-//! `cargo bench --workspace --bench hosts [-- KIND…]` measures the named kinds of [`LINKS`], or all of them. Options
-//! such as `--check` go on to `titan bench`.
+//! `cargo bench --workspace --bench hosts [-- NAME…]` measures the named entries of [`LINKS`], or all of them by
+//! default. Options such as `--check` are forwarded to `titan bench`.
 //!
-//! At 1 Gbit/s on two cores, transfers are limited by the CPU, because both ends share it.
+//! At 1 Gbit/s on two cores, transfers are CPU-bound, because both ends run on the same machine.
 
 use std::env;
 use std::process::{Command, ExitCode};
 use std::time::Duration;
 
-use titan_tests::program::titan;
-use titan_tests::testbed::{self, Rig};
+use titan_tests::program::titan_path;
+use titan_tests::testbed::{self, Testbed};
 
-/// A link between the laptop and each host.
-struct Link {
+/// The properties of the network link between the client and each host.
+struct LinkProfile {
     name: &'static str,
-    /// Delay of each byte, in each direction.
+    /// One-way latency.
     delay: Duration,
     kbit_per_second: Option<u32>,
     hosts: usize,
 }
 
-const LINKS: [Link; 6] = [
-    Link { name: "loopback", delay: Duration::ZERO, kbit_per_second: None, hosts: 1 },
-    Link { name: "gigabit", delay: Duration::ZERO, kbit_per_second: Some(1_000_000), hosts: 1 },
-    Link { name: "100-mbit", delay: Duration::ZERO, kbit_per_second: Some(100_000), hosts: 4 },
-    Link { name: "10-mbit", delay: Duration::ZERO, kbit_per_second: Some(10_000), hosts: 1 },
-    Link { name: "20-ms", delay: Duration::from_millis(20), kbit_per_second: Some(100_000), hosts: 1 },
-    Link { name: "50-ms-10-mbit", delay: Duration::from_millis(50), kbit_per_second: Some(10_000), hosts: 1 },
+const LINKS: [LinkProfile; 6] = [
+    LinkProfile { name: "loopback", delay: Duration::ZERO, kbit_per_second: None, hosts: 1 },
+    LinkProfile { name: "gigabit", delay: Duration::ZERO, kbit_per_second: Some(1_000_000), hosts: 1 },
+    LinkProfile { name: "100-mbit", delay: Duration::ZERO, kbit_per_second: Some(100_000), hosts: 4 },
+    LinkProfile { name: "10-mbit", delay: Duration::ZERO, kbit_per_second: Some(10_000), hosts: 1 },
+    LinkProfile { name: "20-ms", delay: Duration::from_millis(20), kbit_per_second: Some(100_000), hosts: 1 },
+    LinkProfile { name: "50-ms-10-mbit", delay: Duration::from_millis(50), kbit_per_second: Some(10_000), hosts: 1 },
 ];
 
 fn main() -> ExitCode {
-    let words: Vec<String> = env::args().skip(1).filter(|word| word != "--bench").collect();
-    let (options, kinds): (Vec<_>, Vec<_>) = words.into_iter().partition(|word| word.starts_with('-'));
-    if testbed::skipped() {
+    let args: Vec<String> = env::args().skip(1).filter(|arg| arg != "--bench").collect();
+    let (options, link_names): (Vec<_>, Vec<_>) = args.into_iter().partition(|arg| arg.starts_with('-'));
+    if testbed::should_skip() {
         return ExitCode::SUCCESS;
     }
-    let wanted = |link: &&Link| kinds.is_empty() || kinds.iter().any(|kind| kind == link.name);
-    let failed = LINKS.iter().filter(wanted).filter(|link| !measure(link, &options)).count();
-    if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    let is_selected = |link: &&LinkProfile| link_names.is_empty() || link_names.iter().any(|name| name == link.name);
+    let failure_count = LINKS.iter().filter(is_selected).filter(|link| !measure(link, &options)).count();
+    if failure_count == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Measures one link. Returns false if titan says that a figure is far from what is promised, or if it couldn't measure.
-fn measure(link: &Link, options: &[String]) -> bool {
-    let rig = Rig::new(link.hosts);
-    for host in rig.hosts() {
+/// Benchmarks one link. Returns false if `titan bench` could not measure it, or if a metric is far from its target.
+fn measure(link: &LinkProfile, options: &[String]) -> bool {
+    let testbed = Testbed::new(link.hosts);
+    for host in testbed.hosts() {
         if let Some(rate) = link.kbit_per_second {
-            host.limit_rate(rate).expect("the kernel has tbf");
+            host.limit_bandwidth(rate).expect("the kernel supports the tbf qdisc");
         }
     }
     if !link.delay.is_zero() {
-        let wire = env!("CARGO_BIN_EXE_wire");
-        rig.laptop()
-            .add_ssh_config(&format!("Host *\n    ProxyCommand {wire} delay {} %h:%p\n", link.delay.as_millis()));
+        let wire_path = env!("CARGO_BIN_EXE_wire");
+        testbed.client().prepend_ssh_config(&format!(
+            "Host *\n    ProxyCommand {wire_path} delay {} %h:%p\n",
+            link.delay.as_millis()
+        ));
     }
-    let hosts: Vec<&str> = rig.hosts().iter().map(testbed::Host::name).collect();
+    let hosts: Vec<&str> = testbed.hosts().iter().map(testbed::TestHost::name).collect();
     println!("\n## {}\n", link.name);
-    let mut bench: Command = rig.command(titan());
+    let mut bench: Command = testbed.command(titan_path());
     bench.args(["bench", "hosts", "--hosts", &hosts.join(",")]).args(options);
     bench.status().expect("titan can be started").success()
 }

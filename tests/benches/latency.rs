@@ -1,16 +1,17 @@
-//! Latencies that users feel, each as a ratio to a one-task batch in the same run. Fails if a median exceeds its limit.
+//! Measures user-visible latencies, and prints each one with its ratio to the duration of a one-task batch. Fails if a
+//! median exceeds its limit.
 
 use std::process::ExitCode;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kernels::{Cancel, Request};
-use titan_tests::scene::{ClusterText, Scene};
-use titan_tests::test_env::running::send_signal;
-use titan_tests::test_env::{Desk, PATIENCE, Running};
-use titan_tests::testbed::{self, Rig, Signal, wait_until};
+use kernels::{CancelFlag, PlanRequest};
+use titan_tests::test_cluster::{ClusterFileBuilder, TestCluster};
+use titan_tests::test_env::process::send_signal;
+use titan_tests::test_env::{TestEnv, TestProcess, WAIT_TIMEOUT};
+use titan_tests::testbed::{self, Signal, Testbed, wait_until};
 
-/// Measurements of each case.
+/// Number of measurements per case.
 const RUNS: usize = 5;
 
 /// Kernel options for tasks that would take hours.
@@ -18,51 +19,74 @@ const ENDLESS_TILE: [(&str, &str); 5] =
     [("center", "-0.75,0"), ("width", "1e-9"), ("iterations", "4000000000"), ("size", "60000x2"), ("tiles", "1x1")];
 const LARGEST_GRID: [(&str, &str); 3] = [("members", "1"), ("grid", "4096x4096"), ("steps", "1000000")];
 
-struct Case {
+/// Delay after which a kernel is cancelled, if the cancellation should arrive during its setup.
+const EARLY_CANCEL_MS: u64 = 20;
+/// Delay after which a kernel is cancelled, if the cancellation should arrive after its setup.
+const LATE_CANCEL_MS: u64 = 700;
+
+struct LatencyCase {
     name: &'static str,
     measure: fn() -> Duration,
     limit_ms: u64,
 }
 
-const LOCAL: [Case; 7] = [
-    Case { name: "cancel a Mandelbrot tile", measure: || cancel("mandelbrot", &ENDLESS_TILE, 20), limit_ms: 100 },
-    Case {
-        name: "cancel a weather member during set-up",
-        measure: || cancel("weather", &LARGEST_GRID, 20),
+const LOCAL_CASES: [LatencyCase; 7] = [
+    LatencyCase {
+        name: "cancel a Mandelbrot tile",
+        measure: || time_kernel_cancel("mandelbrot", &ENDLESS_TILE, EARLY_CANCEL_MS),
         limit_ms: 100,
     },
-    Case { name: "cancel a weather member later", measure: || cancel("weather", &LARGEST_GRID, 700), limit_ms: 100 },
-    Case { name: "small image, before progress bars appear", measure: small_image, limit_ms: 450 },
-    Case { name: "exit after SIGINT", measure: interrupt, limit_ms: 3_000 },
-    Case { name: "exit after a second signal, agents frozen", measure: second_interrupt, limit_ms: 2_000 },
-    Case { name: "give up a host that sends garbage", measure: garbage_host, limit_ms: 10_000 },
+    LatencyCase {
+        name: "cancel a weather member during set-up",
+        measure: || time_kernel_cancel("weather", &LARGEST_GRID, EARLY_CANCEL_MS),
+        limit_ms: 100,
+    },
+    LatencyCase {
+        name: "cancel a weather member later",
+        measure: || time_kernel_cancel("weather", &LARGEST_GRID, LATE_CANCEL_MS),
+        limit_ms: 100,
+    },
+    LatencyCase { name: "small image, before progress bars appear", measure: time_small_image, limit_ms: 450 },
+    LatencyCase { name: "exit after SIGINT", measure: time_interrupt, limit_ms: 3_000 },
+    LatencyCase { name: "exit after a second signal, agents frozen", measure: time_second_interrupt, limit_ms: 2_000 },
+    LatencyCase { name: "give up a host that sends garbage", measure: time_garbage_host, limit_ms: 10_000 },
 ];
 
-const RIG: [Case; 6] = [
-    Case { name: "give up a silent host, 2 s connect timeout", measure: silent_host, limit_ms: 10_000 },
-    Case { name: "exit after SIGINT during an ssh login", measure: interrupt_login, limit_ms: 4_000 },
-    Case { name: "exit after a second signal, host cut off", measure: second_interrupt_over_ssh, limit_ms: 4_000 },
-    Case {
+const TESTBED_CASES: [LatencyCase; 6] = [
+    LatencyCase { name: "give up a silent host, 2 s connect timeout", measure: time_silent_host, limit_ms: 10_000 },
+    LatencyCase {
+        name: "exit after SIGINT during an ssh login",
+        measure: time_interrupt_during_login,
+        limit_ms: 4_000,
+    },
+    LatencyCase {
+        name: "exit after a second signal, host cut off",
+        measure: time_second_interrupt_over_ssh,
+        limit_ms: 4_000,
+    },
+    LatencyCase {
         name: "exit after a second signal, idle host cut off",
-        measure: second_interrupt_while_disconnecting,
+        measure: time_second_interrupt_while_disconnecting,
         limit_ms: 2_000,
     },
-    Case { name: "test rig: power off a host", measure: power_off, limit_ms: 1_000 },
-    Case { name: "test rig: tear down", measure: tear_down, limit_ms: 5_000 },
+    LatencyCase { name: "test rig: power off a host", measure: time_power_off, limit_ms: 1_000 },
+    LatencyCase { name: "test rig: tear down", measure: time_teardown, limit_ms: 5_000 },
 ];
 
 fn main() -> ExitCode {
     let baseline = median(|| time_to_run("map true ::: 1"));
     println!("{:45} {baseline:>9.1?}", "baseline: one task");
-    let mut code = ExitCode::SUCCESS;
-    for Case { name, measure, limit_ms } in LOCAL.iter().chain(if testbed::skipped() { &[][..] } else { &RIG }) {
+    let mut exit_code = ExitCode::SUCCESS;
+    for LatencyCase { name, measure, limit_ms } in
+        LOCAL_CASES.iter().chain(if testbed::should_skip() { &[][..] } else { &TESTBED_CASES })
+    {
         let latency = median(*measure);
         println!("{name:45} {latency:>9.1?} {:6.1}x  (limit {limit_ms} ms)", latency.div_duration_f64(baseline));
         if latency > Duration::from_millis(*limit_ms) {
-            code = ExitCode::FAILURE;
+            exit_code = ExitCode::FAILURE;
         }
     }
-    code
+    exit_code
 }
 
 fn median(measure: fn() -> Duration) -> Duration {
@@ -77,120 +101,127 @@ fn time<T>(action: impl FnOnce() -> T) -> Duration {
     start.elapsed()
 }
 
-fn time_to_run(arguments: &str) -> Duration {
-    let desk = Desk::new();
-    time(|| desk.run(arguments).expect(0))
+fn time_to_run(args: &str) -> Duration {
+    let env = TestEnv::new();
+    time(|| env.run_titan(args).assert_exit_code(0))
 }
 
-fn cancel(kernel: &str, options: &[(&str, &str)], after_ms: u64) -> Duration {
-    let kernel = kernels::find(kernel).expect("it is built in");
+/// Cancels a kernel task after `delay_ms`, and returns the time that the task takes to stop.
+fn time_kernel_cancel(kernel: &str, options: &[(&str, &str)], delay_ms: u64) -> Duration {
+    let kernel = kernels::find(kernel).expect("the kernel is built in");
     let options = options.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect();
     let plan = kernel
-        .plan(&Request { options, outputs: ["output".to_owned()].into(), slots: 1 })
+        .plan(&PlanRequest { options, outputs: ["output".to_owned()].into(), slots: 1 })
         .expect("the options are valid");
-    let compute = kernel.load(&plan.params()).expect("the kernel has made them");
-    let cancel = Cancel::default();
+    let loaded_kernel = kernel.load(&plan.params()).expect("the kernel accepts its own parameters");
+    let cancel_flag = CancelFlag::default();
     thread::scope(|scope| {
-        let task = scope.spawn(|| compute.compute(0, &cancel));
-        thread::sleep(Duration::from_millis(after_ms));
-        cancel.set();
+        let task = scope.spawn(|| loaded_kernel.compute(0, &cancel_flag));
+        thread::sleep(Duration::from_millis(delay_ms));
+        cancel_flag.set();
         time(|| task.join())
     })
 }
 
-fn small_image() -> Duration {
+fn time_small_image() -> Duration {
     time_to_run("run mandelbrot --size 64x64 --tiles 2x2")
 }
 
-fn start_long_tasks(desk: &Desk) -> Running {
-    let mut running = Running::start(&mut desk.titan("map -v --local 2 -j1 sleep ::: 1000 1000"));
-    running.wait_for_times(2, " started on ");
-    running
+fn start_long_tasks(env: &TestEnv) -> TestProcess {
+    let mut titan = TestProcess::spawn(&mut env.titan_command("map -v --local 2 -j1 sleep ::: 1000 1000"));
+    titan.wait_for_stderr_count(2, " started on ");
+    titan
 }
 
-fn time_to_exit(mut running: Running) -> Duration {
+fn interrupt_and_time_exit(mut titan: TestProcess) -> Duration {
     time(|| {
-        running.signal(Signal::INT);
-        running.wait().expect(130)
+        titan.send_signal(Signal::INT);
+        titan.wait().assert_exit_code(130)
     })
 }
 
-fn interrupt() -> Duration {
-    let desk = Desk::new();
-    time_to_exit(start_long_tasks(&desk))
+fn time_interrupt() -> Duration {
+    let env = TestEnv::new();
+    interrupt_and_time_exit(start_long_tasks(&env))
 }
 
-fn second_interrupt() -> Duration {
-    let desk = Desk::new();
-    let mut running = start_long_tasks(&desk);
-    desk.agents().into_iter().for_each(|agent| send_signal(agent, Signal::STOP));
-    running.signal(Signal::INT);
-    running.wait_for("stopping");
-    time_to_exit(running)
+fn time_second_interrupt() -> Duration {
+    let env = TestEnv::new();
+    let mut titan = start_long_tasks(&env);
+    env.agent_pids().into_iter().for_each(|pid| send_signal(pid, Signal::STOP));
+    titan.send_signal(Signal::INT);
+    titan.wait_for_stderr("stopping");
+    interrupt_and_time_exit(titan)
 }
 
-fn garbage_host() -> Duration {
-    let desk = Desk::new();
-    desk.write("c.toml", "[[host]]\ncommand = ['yes']\n");
-    time(|| desk.run("map --cluster c.toml true ::: 1").expect(3))
+fn time_garbage_host() -> Duration {
+    let env = TestEnv::new();
+    env.write("c.toml", "[[host]]\ncommand = ['yes']\n");
+    time(|| env.run_titan("map --cluster c.toml true ::: 1").assert_exit_code(3))
 }
 
-fn silent_host() -> Duration {
-    let scene = Scene::new(1);
-    scene.rig.host("alpha").cut();
+fn time_silent_host() -> Duration {
+    let cluster = TestCluster::new(1);
+    cluster.testbed.host("alpha").partition();
     time(|| {
-        scene.run(&ClusterText::of(&["alpha"], "").ssh("connect_timeout = '2s'")).assert_code(3);
+        cluster
+            .render(&ClusterFileBuilder::with_hosts(&["alpha"], "").ssh_setting("connect_timeout = '2s'"))
+            .assert_exit_code(3);
     })
 }
 
-fn start_long_task_over_ssh(scene: &Scene) -> Running {
-    Running::start(&mut scene.titan(["map", "-v", "-S", "alpha", "sleep", ":::", "1000"]))
+fn start_long_task_over_ssh(cluster: &TestCluster) -> TestProcess {
+    TestProcess::spawn(&mut cluster.titan_command(["map", "-v", "-S", "alpha", "sleep", ":::", "1000"]))
 }
 
-fn interrupt_login() -> Duration {
-    let scene = Scene::new(1);
-    scene.rig.host("alpha").cut();
-    let running = start_long_task_over_ssh(&scene);
-    wait_until(PATIENCE, "ssh is connecting", || {
-        scene.rig.laptop().processes().iter().any(|process| process.line().ends_with("-- alpha"))
+fn time_interrupt_during_login() -> Duration {
+    let cluster = TestCluster::new(1);
+    cluster.testbed.host("alpha").partition();
+    let titan = start_long_task_over_ssh(&cluster);
+    wait_until(WAIT_TIMEOUT, "ssh is connecting", || {
+        cluster.testbed.client().processes().iter().any(|process| process.command_line().ends_with("-- alpha"))
     });
-    time_to_exit(running)
+    interrupt_and_time_exit(titan)
 }
 
-fn second_interrupt_over_ssh() -> Duration {
-    let scene = Scene::new(1);
-    let mut running = start_long_task_over_ssh(&scene);
-    running.wait_for(" started on ");
-    scene.rig.host("alpha").cut();
-    running.signal(Signal::INT);
-    running.wait_for("press Ctrl-C again");
-    time_to_exit(running)
+fn time_second_interrupt_over_ssh() -> Duration {
+    let cluster = TestCluster::new(1);
+    let mut titan = start_long_task_over_ssh(&cluster);
+    titan.wait_for_stderr(" started on ");
+    cluster.testbed.host("alpha").partition();
+    titan.send_signal(Signal::INT);
+    titan.wait_for_stderr("press Ctrl-C again");
+    interrupt_and_time_exit(titan)
 }
 
-fn second_interrupt_while_disconnecting() -> Duration {
-    let scene = Scene::new(2);
-    let cluster = scene
-        .write_cluster(&ClusterText::of(&["alpha", "beta"], "").short_health_timeout().scheduler("min_workers = 2"));
-    let mut command = scene.titan(["map", "-v", "--where", "name=alpha", "--cluster"]);
-    let mut running = Running::start(command.arg(cluster).args(["sleep", ":::", "1000"]));
-    let is_sleeping =
-        || scene.rig.host("alpha").processes().iter().any(|process| process.line().ends_with("sleep 1000"));
-    wait_until(PATIENCE, "the task runs", is_sleeping);
-    scene.rig.host("beta").cut();
-    running.wait_for("beta: no heartbeat for");
-    running.signal(Signal::INT);
-    wait_until(PATIENCE, "the agent on alpha has exited", || {
-        !scene.rig.host("alpha").processes().iter().any(|process| process.line().contains("agent"))
+fn time_second_interrupt_while_disconnecting() -> Duration {
+    let cluster = TestCluster::new(2);
+    let cluster_file = cluster.write_cluster_file(
+        &ClusterFileBuilder::with_hosts(&["alpha", "beta"], "")
+            .short_health_timeout()
+            .scheduler_setting("min_workers = 2"),
+    );
+    let mut command = cluster.titan_command(["map", "-v", "--where", "name=alpha", "--cluster"]);
+    let mut titan = TestProcess::spawn(command.arg(cluster_file).args(["sleep", ":::", "1000"]));
+    let is_sleeping = || {
+        cluster.testbed.host("alpha").processes().iter().any(|process| process.command_line().ends_with("sleep 1000"))
+    };
+    wait_until(WAIT_TIMEOUT, "the task runs", is_sleeping);
+    cluster.testbed.host("beta").partition();
+    titan.wait_for_stderr("beta: no heartbeat for");
+    titan.send_signal(Signal::INT);
+    wait_until(WAIT_TIMEOUT, "the agent on alpha has exited", || {
+        !cluster.testbed.host("alpha").processes().iter().any(|process| process.command_line().contains("agent"))
     });
-    time_to_exit(running)
+    interrupt_and_time_exit(titan)
 }
 
-fn power_off() -> Duration {
-    let rig = Rig::new(1);
-    time(|| rig.host("alpha").power_off())
+fn time_power_off() -> Duration {
+    let testbed = Testbed::new(1);
+    time(|| testbed.host("alpha").power_off())
 }
 
-fn tear_down() -> Duration {
-    let rig = Rig::new(2);
-    time(|| drop(rig))
+fn time_teardown() -> Duration {
+    let testbed = Testbed::new(2);
+    time(|| drop(testbed))
 }

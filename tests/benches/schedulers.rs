@@ -1,29 +1,30 @@
-//! Titan beside the scheduler that it runs on. The arguments `slurm` and `kubernetes` select one of the two. Needs root.
+//! Compares Titan with using Slurm or Kubernetes directly. Pass `slurm` or `kubernetes` to run only that comparison.
+//! Needs root.
 
 use std::fs;
 use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
 
-use titan_tests::kubernetes_cluster::Kubernetes;
-use titan_tests::slurm_cluster::Slurm;
-use titan_tests::test_env::{Desk, Outcome, PATIENCE};
+use titan_tests::kubernetes_cluster::KubernetesCluster;
+use titan_tests::slurm_cluster::SlurmCluster;
+use titan_tests::test_env::{ProcessOutput, TestEnv, WAIT_TIMEOUT};
 use titan_tests::testbed::wait_until;
 
 const ARRAY_TASKS: usize = 1_000;
 const ARRAY_TIMEOUT: Duration = Duration::from_secs(3_600);
 const RUNS: usize = 5;
-/// By how much Titan's first task may start later than a bare pod.
+/// Target for how much later Titan's first task may start than a bare pod.
 const MAX_EXTRA_SECONDS: f64 = 1.0;
 
 fn main() -> ExitCode {
-    let sections: Vec<String> = std::env::args().skip(1).filter(|argument| !argument.starts_with('-')).collect();
+    let sections: Vec<String> = std::env::args().skip(1).filter(|arg| !arg.starts_with('-')).collect();
     let is_selected = |name: &str| sections.is_empty() || sections.iter().any(|section| section == name);
-    if let Some(slurm) = is_selected("slurm").then(|| Slurm::start(2)).flatten() {
-        short_tasks(&slurm);
+    if let Some(slurm) = is_selected("slurm").then(|| SlurmCluster::start(2)).flatten() {
+        bench_short_tasks(&slurm);
     }
-    let kubernetes = is_selected("kubernetes").then(Kubernetes::start).flatten();
-    // Like the other benchmarks, this fails only on a twofold miss.
-    match kubernetes.map(|kubernetes| first_task(&kubernetes)) {
+    let kubernetes = is_selected("kubernetes").then(KubernetesCluster::start).flatten();
+    // Like the other benchmarks, this one fails only if it misses its target by a factor of two.
+    match kubernetes.map(|kubernetes| bench_first_task(&kubernetes)) {
         Some(extra_seconds) if extra_seconds > 2.0 * MAX_EXTRA_SECONDS => ExitCode::FAILURE,
         _ => ExitCode::SUCCESS,
     }
@@ -34,54 +35,68 @@ fn median(mut values: Vec<f64>) -> f64 {
     values[values.len() / 2]
 }
 
-fn output(command: &mut Command) -> String {
-    Outcome::from(command.output().expect("nsenter was found")).expect(0).text()
+fn run_for_stdout(command: &mut Command) -> String {
+    ProcessOutput::from(command.output().expect("nsenter was found")).assert_exit_code(0).stdout_text()
 }
 
-/// Each task creates a file. The time runs from the submission until all files exist.
-fn short_tasks(slurm: &Slurm) {
-    let seconds = |line: String| {
-        slurm.sh("rm -rf done; mkdir done").expect(0);
+/// Compares Titan with a Slurm job array. Each task creates a file, and the time is measured from submission until all
+/// files exist.
+fn bench_short_tasks(slurm: &SlurmCluster) {
+    let time_script = |script: String| {
+        slurm.run_sh("rm -rf done; mkdir done").assert_exit_code(0);
         slurm.wait_for_no_jobs();
         let started_at = Instant::now();
-        output(slurm.command("sh").args(["-c", &line]));
-        let is_done = || fs::read_dir(slurm.desk().path("done")).map_or(0, Iterator::count) == ARRAY_TASKS;
+        run_for_stdout(slurm.command("sh").args(["-c", &script]));
+        let is_done = || fs::read_dir(slurm.env().path("done")).map_or(0, Iterator::count) == ARRAY_TASKS;
         wait_until(ARRAY_TIMEOUT, "all tasks have run", is_done);
         started_at.elapsed().as_secs_f64()
     };
-    let titan = || seconds(format!("seq {ARRAY_TASKS} | $titan map --slurm='-c 2 -N 2' touch done/{{}}"));
-    let titan = median((0..RUNS).map(|_| titan()).collect());
-    let array = seconds(format!("sbatch -a 1-{ARRAY_TASKS} -o /dev/null --wrap 'touch done/$SLURM_ARRAY_TASK_ID'"));
-    println!("{ARRAY_TASKS} short tasks: Titan {titan:.2} s, Slurm job array {array:.1} s, ratio {:.4}", titan / array);
+    let time_titan = || time_script(format!("seq {ARRAY_TASKS} | $titan map --slurm='-c 2 -N 2' touch done/{{}}"));
+    let titan_seconds = median((0..RUNS).map(|_| time_titan()).collect());
+    let array_seconds =
+        time_script(format!("sbatch -a 1-{ARRAY_TASKS} -o /dev/null --wrap 'touch done/$SLURM_ARRAY_TASK_ID'"));
+    println!(
+        "{ARRAY_TASKS} short tasks: Titan {titan_seconds:.2} s, Slurm job array {array_seconds:.1} s, ratio {:.4}",
+        titan_seconds / array_seconds
+    );
 }
 
-/// Both commands print the machine's uptime from inside a new pod. Returns the difference in seconds.
-fn first_task(kubernetes: &Kubernetes) -> f64 {
-    let desk = Desk::new();
-    let image = Kubernetes::IMAGE;
-    let uptime = |text: &str| text.split(' ').next().and_then(|it| it.parse::<f64>().ok()).expect("it is an uptime");
-    let seconds = |run: &dyn Fn() -> String| {
-        wait_until(PATIENCE, "no pod is left", || kubernetes.kubectl(&["get", "pods", "--output=name"]).is_empty());
-        let started_at = uptime(&fs::read_to_string("/proc/uptime").expect("this is Linux"));
-        uptime(&run()) - started_at
+/// Returns how many seconds later Titan's first task starts than a pod created by `kubectl run`.
+///
+/// Both print the machine's uptime from inside a new pod, which gives their start times.
+fn bench_first_task(kubernetes: &KubernetesCluster) -> f64 {
+    let env = TestEnv::new();
+    let image = KubernetesCluster::IMAGE;
+    let parse_uptime = |text: &str| {
+        text.split(' ').next().and_then(|field| field.parse::<f64>().ok()).expect("the text starts with an uptime")
     };
-    let titan =
-        || output(&mut kubernetes.titan(&desk, &["map", "--kubernetes", image, "cat", "/proc/{}", ":::", "uptime"]));
-    let bare = || {
-        let mut kubectl = kubernetes.command(&desk, "kubectl");
-        output(kubectl.args(["run", "bare", "--restart=Never", "--image", image, "--", "cat", "/proc/uptime"]));
+    let time_to_start = |run: &dyn Fn() -> String| {
+        wait_until(WAIT_TIMEOUT, "no pod is left", || kubernetes.kubectl(&["get", "pods", "--output=name"]).is_empty());
+        let started_at = parse_uptime(&fs::read_to_string("/proc/uptime").expect("/proc/uptime is readable"));
+        parse_uptime(&run()) - started_at
+    };
+    let run_titan = || {
+        run_for_stdout(
+            &mut kubernetes.titan_command(&env, &["map", "--kubernetes", image, "cat", "/proc/{}", ":::", "uptime"]),
+        )
+    };
+    let run_bare_pod = || {
+        let mut kubectl = kubernetes.command(&env, "kubectl");
+        run_for_stdout(kubectl.args(["run", "bare", "--restart=Never", "--image", image, "--", "cat", "/proc/uptime"]));
         kubernetes.kubectl(&["wait", "--for=jsonpath={.status.phase}=Succeeded", "pod/bare"]);
         let log = kubernetes.kubectl(&["logs", "bare"]);
         kubernetes.kubectl(&["delete", "pod", "bare"]);
         log
     };
-    let (titan, bare): (Vec<f64>, Vec<f64>) = (0..=RUNS).map(|_| (seconds(&titan), seconds(&bare))).skip(1).unzip();
-    let extra = median(titan.iter().zip(&bare).map(|(titan, bare)| titan - bare).collect());
-    println!("first task, s: Titan {titan:.2?}, kubectl run {bare:.2?}");
+    // The first run is a warm-up.
+    let (titan_times, bare_times): (Vec<f64>, Vec<f64>) =
+        (0..=RUNS).map(|_| (time_to_start(&run_titan), time_to_start(&run_bare_pod))).skip(1).unzip();
+    let extra_seconds = median(titan_times.iter().zip(&bare_times).map(|(titan, bare)| titan - bare).collect());
+    println!("first task, s: Titan {titan_times:.2?}, kubectl run {bare_times:.2?}");
     println!(
-        "median: Titan {:.2} s, kubectl run {:.2} s, {extra:.2} s more (target {MAX_EXTRA_SECONDS} s)",
-        median(titan),
-        median(bare)
+        "median: Titan {:.2} s, kubectl run {:.2} s, {extra_seconds:.2} s more (target {MAX_EXTRA_SECONDS} s)",
+        median(titan_times),
+        median(bare_times)
     );
-    extra
+    extra_seconds
 }

@@ -1,9 +1,16 @@
 //! Compares `titan map --sync` with `rsync -a` over the same sshd, in a network namespace. Needs root.
 //!
-//! `cargo bench --workspace --bench sync [-- FILESxBYTES…]` measures the named projects, or those of [`PROJECTS`].
+//! `cargo bench --workspace --bench sync [-- FILESxBYTES…]` measures projects of the given shapes, or [`PROJECTS`] by
+//! default.
 //!
-//! Targets for 10,000 files of 1 GB: a first sync within 1.2 times rsync's time, an unchanged one no slower than rsync, under 50 ms per
-//! further task, and under 200 MB. Unlike rsync, both ends hash every file, and the host writes it twice.
+//! Targets for 10,000 files that total 1 GB:
+//!
+//! - The first sync takes at most 1.2 times as long as rsync.
+//! - Syncing an unchanged project is no slower than rsync.
+//! - Each additional task takes under 50 ms.
+//! - Memory use stays under 200 MB.
+//!
+//! Unlike rsync, Titan hashes every file on both ends, and writes it twice on the host.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -12,104 +19,109 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{env, thread};
 
-use titan_tests::program::titan;
-use titan_tests::testbed::{self, Rig};
+use titan_tests::program::titan_path;
+use titan_tests::testbed::{self, Testbed};
 
-/// The number of files, and the size of each.
+/// The default projects, as `(file count, bytes per file)`.
 const PROJECTS: [(usize, u64); 3] = [(10_000, 100_000), (10_000, 1_000), (100_000, 1_000)];
 const RUNS: usize = 3;
 /// Number of additional tasks from which the time per task is computed.
-const MORE_TASKS: usize = 40;
+const EXTRA_TASKS: usize = 40;
 
-/// The duration of a command, and the peak memory of its own process in MB.
-struct Cost {
+/// The duration of a command, and its peak memory excluding child processes.
+struct SyncCost {
     seconds: f64,
     megabytes: f64,
 }
 
 fn main() -> io::Result<()> {
-    let parse =
-        |word: String| word.split_once('x').and_then(|(files, bytes)| files.parse().ok().zip(bytes.parse().ok()));
-    let chosen: Vec<(usize, u64)> = env::args().filter_map(parse).collect();
-    if testbed::skipped() {
+    let parse_project = |arg: String| {
+        arg.split_once('x').and_then(|(file_count, file_bytes)| file_count.parse().ok().zip(file_bytes.parse().ok()))
+    };
+    let requested_projects: Vec<(usize, u64)> = env::args().filter_map(parse_project).collect();
+    if testbed::should_skip() {
         return Ok(());
     }
     println!(
         "| Project | First sync | rsync | Ratio | Unchanged | rsync | Ratio | Per task | Memory, local | Memory, agent |"
     );
-    for &(files, bytes) in if chosen.is_empty() { &PROJECTS[..] } else { &chosen } {
-        let rig = Rig::new(1);
-        let project = rig.laptop().work_dir().join("project");
-        create(&project, files, bytes)?;
-        let runs: Vec<[f64; 9]> = (0..RUNS).map(|_| measure(&rig, &project)).collect::<io::Result<_>>()?;
+    for &(file_count, file_bytes) in if requested_projects.is_empty() { &PROJECTS[..] } else { &requested_projects } {
+        let testbed = Testbed::new(1);
+        let project = testbed.client().work_dir().join("project");
+        create_project(&project, file_count, file_bytes)?;
+        let runs: Vec<[f64; 9]> = (0..RUNS).map(|_| measure(&testbed, &project)).collect::<io::Result<_>>()?;
         let cells = ["s", "s", "", "s", "s", "", "ms", "MB", "MB"].iter().enumerate().map(|(column, unit)| {
             let mut values: Vec<f64> = runs.iter().map(|run| run[column]).collect();
             values.sort_by(f64::total_cmp);
             format!("{:.2} {unit}", values[RUNS / 2])
         });
-        println!("| {files} x {bytes} B | {} |", cells.collect::<Vec<_>>().join(" | "));
+        println!("| {file_count} x {file_bytes} B | {} |", cells.collect::<Vec<_>>().join(" | "));
     }
     Ok(())
 }
 
-fn create(project: &Path, files: usize, bytes: u64) -> io::Result<()> {
-    let mut random = File::open("/dev/urandom")?;
-    for number in 0..files {
-        let directory = project.join(format!("{}", number / 100));
+fn create_project(project: &Path, file_count: usize, file_bytes: u64) -> io::Result<()> {
+    let mut urandom = File::open("/dev/urandom")?;
+    for index in 0..file_count {
+        let directory = project.join(format!("{}", index / 100));
         fs::create_dir_all(&directory)?;
-        io::copy(&mut random.by_ref().take(bytes), &mut File::create(directory.join(format!("{number}.dat")))?)?;
+        io::copy(&mut urandom.by_ref().take(file_bytes), &mut File::create(directory.join(format!("{index}.dat")))?)?;
     }
     Ok(())
 }
 
-/// Returns the columns of the table.
-fn measure(rig: &Rig, project: &Path) -> io::Result<[f64; 9]> {
-    let host = &rig.hosts()[0];
-    let map = |options: &str, tasks: usize| {
-        let mut map = rig.command(titan());
+/// Measures one run, and returns one value per table column.
+fn measure(testbed: &Testbed, project: &Path) -> io::Result<[f64; 9]> {
+    let host = &testbed.hosts()[0];
+    let run_map = |options: &str, tasks: usize| {
+        let mut command = testbed.command(titan_path());
         let script = "grep VmHWM /proc/$PPID/status >~/agent-memory";
-        map.args(format!("map -q -j1 -n0 --hosts {} {options}", host.name()).split_whitespace())
+        command
+            .args(format!("map -q -j1 -n0 --hosts {} {options}", host.name()).split_whitespace())
             .args(["-s", script, ":::"]);
-        run(map.args(vec!["1"; tasks]).current_dir(project))
+        run_measured(command.args(vec!["1"; tasks]).current_dir(project))
     };
-    let rsync = || run(rig.command("rsync").args(["-a", "./", &format!("{}:copy", host.name())]).current_dir(project));
-    let agent_megabytes =
+    let run_rsync = || {
+        run_measured(testbed.command("rsync").args(["-a", "./", &format!("{}:copy", host.name())]).current_dir(project))
+    };
+    let read_agent_megabytes =
         || fs::read_to_string(host.home_source().join("agent-memory")).map(|status| peak_megabytes(&status));
 
-    // Neither tool pays for the other's writes, nor Titan for the upload of its agent.
+    // Flush the disk between runs, so that neither tool is slowed by the other's writes. The first `titan map` call
+    // uploads the agent, and is not measured.
     host.exec_as_worker("rm -rf copy .cache; sync");
-    let _ = fs::remove_dir_all(rig.laptop().cache_dir().join("titan"));
-    let rsync_first = rsync()?.seconds;
-    let rsync_unchanged = rsync()?.seconds;
+    let _ = fs::remove_dir_all(testbed.client().cache_dir().join("titan"));
+    let rsync_first_seconds = run_rsync()?.seconds;
+    let rsync_unchanged_seconds = run_rsync()?.seconds;
     host.exec_as_worker("rm -rf copy; sync");
-    map("", 1)?;
-    let first = map("--sync", 1)?;
-    let agent = agent_megabytes()?;
+    run_map("", 1)?;
+    let first_sync = run_map("--sync", 1)?;
+    let agent_peak_megabytes = read_agent_megabytes()?;
     host.exec_as_worker("sync");
-    let unchanged = map("--sync", 1)?.seconds;
-    let many = map("--sync", 1 + MORE_TASKS)?.seconds;
-    let per_task_ms = (many - unchanged) * 1e3 / MORE_TASKS as f64;
+    let unchanged_seconds = run_map("--sync", 1)?.seconds;
+    let many_tasks_seconds = run_map("--sync", 1 + EXTRA_TASKS)?.seconds;
+    let per_task_ms = (many_tasks_seconds - unchanged_seconds) * 1e3 / EXTRA_TASKS as f64;
     Ok([
-        first.seconds,
-        rsync_first,
-        first.seconds / rsync_first,
-        unchanged,
-        rsync_unchanged,
-        unchanged / rsync_unchanged,
+        first_sync.seconds,
+        rsync_first_seconds,
+        first_sync.seconds / rsync_first_seconds,
+        unchanged_seconds,
+        rsync_unchanged_seconds,
+        unchanged_seconds / rsync_unchanged_seconds,
         per_task_ms,
-        first.megabytes,
-        agent,
+        first_sync.megabytes,
+        agent_peak_megabytes,
     ])
 }
 
-fn run(command: &mut Command) -> io::Result<Cost> {
+fn run_measured(command: &mut Command) -> io::Result<SyncCost> {
     let started = Instant::now();
     let mut child = command.stdin(Stdio::null()).spawn()?;
     let mut megabytes = 0.0;
     loop {
         match child.try_wait()? {
             Some(status) if status.success() => {
-                return Ok(Cost { seconds: started.elapsed().as_secs_f64(), megabytes });
+                return Ok(SyncCost { seconds: started.elapsed().as_secs_f64(), megabytes });
             }
             Some(status) => return Err(io::Error::other(format!("{command:?}: {status}"))),
             None => thread::sleep(Duration::from_millis(5)),

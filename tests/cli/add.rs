@@ -1,144 +1,149 @@
-//! How `titan add` reads values, and where they go. `control` tests it across changes of the manager.
+//! Tests for how `titan add` parses values and appends them to a running map. The `control` module tests the command
+//! across manager changes.
 
 use std::io::Write;
 use std::process::Stdio;
 
-use titan_tests::test_env::batches::kill;
-use titan_tests::test_env::hosts::wait_for_status;
-use titan_tests::test_env::{Desk, Outcome, Running};
+use titan_tests::test_env::batches::kill_titan;
+use titan_tests::test_env::shell_hosts::wait_for_status;
+use titan_tests::test_env::{ProcessOutput, TestEnv, TestProcess};
 
-fn shell(desk: &Desk, line: &str) -> Outcome {
-    Running::start(&mut desk.line(line)).wait()
+fn run_sh(env: &TestEnv, script: &str) -> ProcessOutput {
+    TestProcess::spawn(&mut env.sh_command(script)).wait()
 }
 
-/// Shell code that waits for the file `go`.
-fn wait_for_go(desk: &Desk) -> String {
-    format!("until test -e {}; do sleep 0.02; done", desk.path("go").display())
+/// Returns a shell script that blocks until the file `go` exists.
+fn wait_for_go_script(env: &TestEnv) -> String {
+    format!("until test -e {}; do sleep 0.02; done", env.path("go").display())
 }
 
-fn start(desk: &Desk, options: &str, script: &str, sources: &str) -> Running {
-    let line = format!("exec $titan map -k -j1 {options} -s '{}; {script}' {sources}", wait_for_go(desk));
-    let running = Running::start(&mut desk.line(&line));
-    wait_for_status(desk, "a task is running", |status| status["tasks"]["running"] == 1);
-    running
+/// Spawns a `titan map` whose tasks wait for the file `go`, and returns once the first task is running.
+fn spawn_blocked_map(env: &TestEnv, options: &str, script: &str, sources: &str) -> TestProcess {
+    let command_line = format!("exec $titan map -k -j1 {options} -s '{}; {script}' {sources}", wait_for_go_script(env));
+    let process = TestProcess::spawn(&mut env.sh_command(&command_line));
+    wait_for_status(env, "a task is running", |status| status["tasks"]["running"] == 1);
+    process
 }
 
-fn finish(desk: &Desk, running: Running) -> String {
-    desk.write("go", "");
-    running.wait().expect(0).text()
-}
-
-#[test]
-fn values_are_read_with_the_options_of_the_map() {
-    let desk = Desk::new();
-    desk.write("first.csv", "name,size\na,1\n");
-    desk.write("second.csv", "\u{feff}name,size\r\n\"b,c\",2\r\n");
-    desk.write("swapped.csv", "size,name\n3,d\n");
-    let running = start(&desk, "--csv --header :", "echo {size} {name}", ":::: first.csv");
-    desk.run("add map -a swapped.csv").expect(2).says("the header has the columns 'size, name'");
-    desk.run("add map e,4").expect(2).says("the same header");
-    desk.run("add map -a second.csv").expect(0).says("added 1 task");
-    assert_eq!(finish(&desk, running), "1 a\n2 b,c\n");
+fn unblock_and_read_stdout(env: &TestEnv, process: TestProcess) -> String {
+    env.write("go", "");
+    process.wait().assert_exit_code(0).stdout_text()
 }
 
 #[test]
-fn several_sources_are_combined() {
-    let desk = Desk::new();
-    let running = start(&desk, "", "echo {#} {2} {1}", "::: a ::: 1");
-    desk.run("add map b").expect(2).says("the map has 2 input sources, not 1");
-    desk.run("add map ::: b c ::: -2").expect(0);
-    assert_eq!(finish(&desk, running), "1 1 a\n2 -2 b\n3 -2 c\n");
+fn added_values_are_parsed_with_map_options() {
+    let env = TestEnv::new();
+    env.write("first.csv", "name,size\na,1\n");
+    env.write("second.csv", "\u{feff}name,size\r\n\"b,c\",2\r\n");
+    env.write("swapped.csv", "size,name\n3,d\n");
+    let process = spawn_blocked_map(&env, "--csv --header :", "echo {size} {name}", ":::: first.csv");
+    env.run_titan("add map -a swapped.csv")
+        .assert_exit_code(2)
+        .assert_stderr_contains("the header has the columns 'size, name'");
+    env.run_titan("add map e,4").assert_exit_code(2).assert_stderr_contains("the same header");
+    env.run_titan("add map -a second.csv").assert_exit_code(0).assert_stderr_contains("added 1 task");
+    assert_eq!(unblock_and_read_stdout(&env, process), "1 a\n2 b,c\n");
 }
 
 #[test]
-fn sources_are_linked_as_those_of_the_map_are() {
-    let desk = Desk::new();
-    let running = start(&desk, "", "echo {1} {2}", "::: a :::+ 1");
-    desk.run("add map ::: b c ::: 2 3").expect(0);
-    assert_eq!(finish(&desk, running), "a 1\nb 2\nc 3\n");
+fn multiple_sources_form_cartesian_product() {
+    let env = TestEnv::new();
+    let process = spawn_blocked_map(&env, "", "echo {#} {2} {1}", "::: a ::: 1");
+    env.run_titan("add map b").assert_exit_code(2).assert_stderr_contains("the map has 2 input sources, not 1");
+    env.run_titan("add map ::: b c ::: -2").assert_exit_code(0);
+    assert_eq!(unblock_and_read_stdout(&env, process), "1 1 a\n2 -2 b\n3 -2 c\n");
 }
 
 #[test]
-fn values_that_need_several_requests_keep_their_order() {
-    let desk = Desk::new();
+fn added_sources_are_linked_like_original_sources() {
+    let env = TestEnv::new();
+    let process = spawn_blocked_map(&env, "", "echo {1} {2}", "::: a :::+ 1");
+    env.run_titan("add map ::: b c ::: 2 3").assert_exit_code(0);
+    assert_eq!(unblock_and_read_stdout(&env, process), "a 1\nb 2\nc 3\n");
+}
+
+#[test]
+fn values_split_across_requests_keep_their_order() {
+    let env = TestEnv::new();
     let values: Vec<String> = (0..30).map(|number| format!("{number:02}").repeat(50_000)).collect();
-    desk.write("values", values.join("\n"));
-    let running = start(&desk, "", "echo {}", "::: first");
-    desk.run("add map -a values").expect(0).says("added 30 tasks");
-    assert!(finish(&desk, running) == format!("first\n{}\n", values.join("\n")));
+    env.write("values", values.join("\n"));
+    let process = spawn_blocked_map(&env, "", "echo {}", "::: first");
+    env.run_titan("add map -a values").assert_exit_code(0).assert_stderr_contains("added 30 tasks");
+    assert!(unblock_and_read_stdout(&env, process) == format!("first\n{}\n", values.join("\n")));
 }
 
 #[test]
-fn endless_input_is_refused_and_adds_nothing() {
-    let desk = Desk::new();
-    let running = start(&desk, "", "echo {}", "::: a");
-    shell(&desk, "yes | $titan add map").expect(2).says("exceed 1000000 tasks");
-    assert_eq!(finish(&desk, running), "a\n");
+fn infinite_input_is_rejected_and_adds_no_tasks() {
+    let env = TestEnv::new();
+    let process = spawn_blocked_map(&env, "", "echo {}", "::: a");
+    run_sh(&env, "yes | $titan add map").assert_exit_code(2).assert_stderr_contains("exceed 1000000 tasks");
+    assert_eq!(unblock_and_read_stdout(&env, process), "a\n");
 }
 
 #[test]
-fn endless_input_is_refused_where_it_would_be_read_whole() {
-    let desk = Desk::new();
-    let running = start(&desk, "--shuf", "echo {}", "::: a");
-    shell(&desk, "yes | $titan add map").expect(2).says("the values from stdin exceed");
-    assert_eq!(finish(&desk, running), "a\n");
+fn infinite_input_is_rejected_when_shuffling() {
+    let env = TestEnv::new();
+    let process = spawn_blocked_map(&env, "--shuf", "echo {}", "::: a");
+    run_sh(&env, "yes | $titan add map").assert_exit_code(2).assert_stderr_contains("the values from stdin exceed");
+    assert_eq!(unblock_and_read_stdout(&env, process), "a\n");
 }
 
 #[test]
-fn added_values_wait_for_an_open_pipe_even_across_a_resume() {
-    let desk = Desk::new();
-    let (pipe, mut writer) = std::io::pipe().unwrap();
-    let running = Running::start(desk.titan("map -k echo").stdin(Stdio::from(pipe)));
+fn added_values_run_after_piped_values_across_resume() {
+    let env = TestEnv::new();
+    let (reader, mut writer) = std::io::pipe().unwrap();
+    let process = TestProcess::spawn(env.titan_command("map -k echo").stdin(Stdio::from(reader)));
     writer.write_all(b"a\n").unwrap();
-    wait_for_status(&desk, "a task has completed", |status| status["tasks"]["completed"] == 1);
-    desk.run("add map z").expect(0);
-    kill(running);
-    let output = shell(&desk, "echo b | $titan resume -a -").expect(0).text();
-    assert_eq!(output.trim_start_matches("a\n"), "b\nz\n");
+    wait_for_status(&env, "a task has completed", |status| status["tasks"]["completed"] == 1);
+    env.run_titan("add map z").assert_exit_code(0);
+    kill_titan(process);
+    let stdout = run_sh(&env, "echo b | $titan resume -a -").assert_exit_code(0).stdout_text();
+    assert_eq!(stdout.trim_start_matches("a\n"), "b\nz\n");
 }
 
 #[test]
-fn a_file_that_was_fixed_continues_after_added_values() {
-    let desk = Desk::new();
-    let lines = |last: &str| format!("a\n{last}\n");
-    desk.write("values", lines("b\0"));
-    let running = start(&desk, "", "echo {}", ":::: values");
-    desk.run("add map z").expect(0);
-    desk.write("go", "");
-    assert_eq!(running.wait().text(), "a\nz\n");
-    desk.write("values", lines("b"));
-    assert_eq!(desk.run("resume").expect(0).text(), "b\n");
+fn resume_continues_fixed_input_file_after_added_values() {
+    let env = TestEnv::new();
+    let values_ending_with = |last_value: &str| format!("a\n{last_value}\n");
+    env.write("values", values_ending_with("b\0"));
+    let process = spawn_blocked_map(&env, "", "echo {}", ":::: values");
+    env.run_titan("add map z").assert_exit_code(0);
+    env.write("go", "");
+    assert_eq!(process.wait().stdout_text(), "a\nz\n");
+    env.write("values", values_ending_with("b"));
+    assert_eq!(env.run_titan("resume").assert_exit_code(0).stdout_text(), "b\n");
 }
 
 #[test]
 #[cfg(target_os = "linux")] // Needs shell hosts.
-fn a_detached_map_gets_the_input_files_of_added_values() {
-    use titan_tests::budget::Permit;
-    use titan_tests::test_env::hosts::{THREE_HOSTS, write_cluster};
+fn add_uploads_input_files_to_detached_map() {
+    use titan_tests::budget::BudgetPermit;
+    use titan_tests::test_env::shell_hosts::{THREE_HOSTS, write_shell_cluster};
 
-    let _permit = Permit::acquire(4);
-    let desk = Desk::new();
-    write_cluster(&desk, &THREE_HOSTS, 1);
-    desk.write("a", "first\n");
-    let script = format!("{}; tr a-z A-Z <{{}} >{{}}.out", wait_for_go(&desk));
-    shell(&desk, &format!("$titan map --detach --cluster c.toml -i {{}} -o {{}}.out -s '{script}' ::: a")).expect(0);
-    desk.run("add map b").expect(2).says("does not exist");
-    desk.run("add map ../b").expect(2).says("outside the current directory");
-    desk.run("add map -a /dev/null").expect(2).says("the input has no values");
-    desk.write("b", "second\n");
-    desk.run("add map b").expect(0);
-    std::fs::remove_file(desk.path("b")).unwrap();
-    desk.write("go", "");
-    desk.run("attach").expect(0);
-    assert_eq!(std::fs::read_to_string(desk.path("b.out")).unwrap(), "SECOND\n");
-    desk.wait_until_tidy();
+    let _permit = BudgetPermit::acquire(4);
+    let env = TestEnv::new();
+    write_shell_cluster(&env, &THREE_HOSTS, 1);
+    env.write("a", "first\n");
+    let script = format!("{}; tr a-z A-Z <{{}} >{{}}.out", wait_for_go_script(&env));
+    run_sh(&env, &format!("$titan map --detach --cluster c.toml -i {{}} -o {{}}.out -s '{script}' ::: a"))
+        .assert_exit_code(0);
+    env.run_titan("add map b").assert_exit_code(2).assert_stderr_contains("does not exist");
+    env.run_titan("add map ../b").assert_exit_code(2).assert_stderr_contains("outside the current directory");
+    env.run_titan("add map -a /dev/null").assert_exit_code(2).assert_stderr_contains("the input has no values");
+    env.write("b", "second\n");
+    env.run_titan("add map b").assert_exit_code(0);
+    std::fs::remove_file(env.path("b")).unwrap();
+    env.write("go", "");
+    env.run_titan("attach").assert_exit_code(0);
+    assert_eq!(std::fs::read_to_string(env.path("b.out")).unwrap(), "SECOND\n");
+    env.wait_for_cleanup();
 }
 
 #[test]
-fn only_a_map_over_values_accepts_more() {
-    let desk = Desk::new();
-    desk.write("data", "1\n");
-    let running = start(&desk, "--pipepart", "cat", ":::: data");
-    desk.run("add map 2").expect(2).says("it is not a map over values");
-    assert_eq!(finish(&desk, running), "1\n");
+fn add_rejects_pipepart_map() {
+    let env = TestEnv::new();
+    env.write("data", "1\n");
+    let process = spawn_blocked_map(&env, "--pipepart", "cat", ":::: data");
+    env.run_titan("add map 2").assert_exit_code(2).assert_stderr_contains("it is not a map over values");
+    assert_eq!(unblock_and_read_stdout(&env, process), "1\n");
 }

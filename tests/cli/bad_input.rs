@@ -1,12 +1,12 @@
-//! Bad input, and titan's exact words about it. Each case is one line of sh; its exit code and stderr are kept as a
-//! file.
+//! Snapshot test of the error messages for invalid input. Each case is a shell command line. The snapshot records its
+//! stderr and exit code.
 
-use titan_tests::test_env::{Desk, Running};
+use titan_tests::test_env::{TestEnv, TestProcess};
 
-use crate::screens::trim_line_ends;
+use crate::help::trim_line_ends;
 
-/// Files that cases read.
-const FILES: [(&str, &str); 15] = [
+/// Name and contents of each file that the cases refer to.
+const INPUT_FILES: [(&str, &str); 15] = [
     ("syntax.toml", "[[job]\nname = 1\n"),
     ("empty.toml", ""),
     ("keys.toml", "nam = 'x'\n[[job]]\nname = 'a'\nshel = 'x'\n[jobs]\n"),
@@ -45,8 +45,9 @@ const FILES: [(&str, &str); 15] = [
     ("two words", "x"),
 ];
 
+/// The titan arguments of each case, in shell syntax.
 const CASES: [&str; 78] = [
-    // Arguments of map.
+    // `titan map` arguments.
     "map",
     "map 'echo {} | wc' ::: 1",
     "map -s 'echo {}' x ::: 1",
@@ -102,12 +103,12 @@ const CASES: [&str; 78] = [
     "map --semaphore echo ::: 1",
     "map --retry-failed --joblog log",
     "map echo '{= $_++ =}' ::: 1",
-    // Lines of sh.
+    // Placeholders in shell scripts.
     "map -s 'echo `{}`' ::: 1",
     "map -s 'echo # {}' ::: 1",
     "map -s 'echo ${}' ::: 1",
     "map -s 'cat <<{}' ::: 1",
-    // Files.
+    // Input and output files.
     "map -i none cat ::: 1",
     "map -i {} cat ::: /etc/hostname",
     "map -i '*.none' cat ::: 1",
@@ -130,7 +131,7 @@ const CASES: [&str; 78] = [
     "batch kernels.toml",
 ];
 
-const MORE: [&str; 9] = [
+const MORE_CASES: [&str; 9] = [
     "batch what.toml",
     "batch quoting.toml",
     "batch quoting.toml --only b",
@@ -143,46 +144,47 @@ const MORE: [&str; 9] = [
     "map --cluster cluster.toml.bad echo ::: 1",
 ];
 
-/// Leaves out the time that tasks took, which differs from run to run.
-fn without_times(text: &str) -> String {
-    let line = |line: &str| {
-        let parts = [" tasks in ", " task in "].iter().find_map(|words| Some((line.split_once(words)?.0, words)));
+/// Replaces the elapsed time in summary lines, because it varies between runs.
+fn redact_durations(text: &str) -> String {
+    let redact_line = |line: &str| {
+        let parts =
+            [" tasks in ", " task in "].iter().find_map(|separator| Some((line.split_once(separator)?.0, separator)));
         let parts = parts.filter(|_| line.starts_with("map: "));
-        parts.map_or_else(|| format!("{line}\n"), |(front, words)| format!("{front}{words}… s\n"))
+        parts.map_or_else(|| format!("{line}\n"), |(prefix, separator)| format!("{prefix}{separator}… s\n"))
     };
-    text.lines().map(line).collect()
+    text.lines().map(redact_line).collect()
 }
 
-/// Replaces the batch ID in suggested commands, which differs from run to run.
-fn without_batch_ids(text: &str) -> String {
-    let line = |line: &str| {
+/// Replaces the batch ID in suggested commands, because it varies between runs.
+fn redact_batch_ids(text: &str) -> String {
+    let redact_line = |line: &str| {
         let commands = ["with: titan logs ", "with: titan resume --retry-failed "];
         match commands.iter().find_map(|command| Some((command, line.split_once(command)?))) {
-            Some((command, (front, rest))) => {
-                format!("{front}{command}ID{}\n", rest.trim_start_matches(char::is_alphanumeric))
+            Some((command, (prefix, rest))) => {
+                format!("{prefix}{command}ID{}\n", rest.trim_start_matches(char::is_alphanumeric))
             }
             None => format!("{line}\n"),
         }
     };
-    text.lines().map(line).collect()
+    text.lines().map(redact_line).collect()
 }
 
 #[test]
-fn what_is_said_of_bad_input_is_as_it_was() {
-    let mut screens = String::new();
-    for case in CASES.iter().chain(&MORE) {
-        let desk = Desk::new();
-        for (name, text) in FILES {
-            desk.write(name, text);
+fn error_messages_match_snapshot() {
+    let mut transcript = String::new();
+    for case in CASES.iter().chain(&MORE_CASES) {
+        let env = TestEnv::new();
+        for (name, contents) in INPUT_FILES {
+            env.write(name, contents);
         }
-        let mut command = desk.command("/bin/sh");
+        let mut command = env.command("/bin/sh");
         command.args(["-c", &format!("\"$titan\" {case} < /dev/null")]);
-        let outcome = Running::start(&mut command).wait();
-        assert_ne!(outcome.code, 0, "titan {case}: nothing is wrong with it");
-        assert!(outcome.stdout.is_empty(), "titan {case} prints: {}", outcome.text());
-        assert!(!outcome.stderr.contains("panicked"), "titan {case}: {}", outcome.stderr);
-        let stderr = without_batch_ids(&without_times(&outcome.stderr));
-        screens.push_str(&format!("$ titan {case}\n{stderr}exit {}\n\n", outcome.code));
+        let output = TestProcess::spawn(&mut command).wait();
+        assert_ne!(output.exit_code, 0, "titan {case}: unexpectedly succeeded");
+        assert!(output.stdout.is_empty(), "titan {case} wrote to stdout: {}", output.stdout_text());
+        assert!(!output.stderr.contains("panicked"), "titan {case}: {}", output.stderr);
+        let stderr = redact_batch_ids(&redact_durations(&output.stderr));
+        transcript.push_str(&format!("$ titan {case}\n{stderr}exit {}\n\n", output.exit_code));
     }
-    insta::assert_snapshot!("bad_input", trim_line_ends(&screens));
+    insta::assert_snapshot!("bad_input", trim_line_ends(&transcript));
 }

@@ -1,77 +1,86 @@
-//! `--checkpoint`: each attempt of a task starts with what the previous one left.
+//! Tests for `--checkpoint`, which passes files from one attempt of a task to the next.
 
-use titan_tests::test_env::hosts::{THREE_HOSTS, kill_leader, write_cluster};
-use titan_tests::test_env::{Desk, PATIENCE, Running, batches};
+use titan_tests::test_env::shell_hosts::{THREE_HOSTS, kill_leader, write_shell_cluster};
+use titan_tests::test_env::{TestEnv, TestProcess, WAIT_TIMEOUT, batches};
 use titan_tests::testbed::{Signal, wait_until};
 
-/// Prints the number of the attempt, which it counts in its checkpoint.
-const COUNT: &str = ": {}; mkdir -p state; echo x >> state/count; n=$(wc -l < state/count); echo attempt $n";
+/// Increments an attempt counter in the checkpoint directory `state`, stores the count in `$n`, and prints it.
+const COUNT_ATTEMPTS_SCRIPT: &str =
+    ": {}; mkdir -p state; echo x >> state/count; n=$(wc -l < state/count); echo attempt $n";
 
 #[test]
-fn a_checkpoint_survives_failures_and_timeouts() {
-    for (place, end) in
+fn checkpoint_survives_failures_and_timeouts() {
+    for (options, failing_command) in
         [("--cluster c.toml", "exit 1"), ("--cluster c.toml --timeout 2", "sleep 600"), ("--local", "exit 1")]
     {
-        let desk = Desk::new();
-        write_cluster(&desk, &["alpha", "beta"], 1);
-        let line =
-            format!("$titan map {place} --retries 1 --checkpoint state -s '{COUNT}; test $n = 3 || {end}' ::: a");
-        assert_eq!(desk.sh(&line).expect(1).text(), "attempt 2\n");
-        assert_eq!(desk.run("resume --retry-failed").expect(0).text(), "attempt 3\n");
-        assert!(!batches::newest(&desk).join("checkpoints").exists());
+        let env = TestEnv::new();
+        write_shell_cluster(&env, &["alpha", "beta"], 1);
+        let command_line = format!(
+            "$titan map {options} --retries 1 --checkpoint state -s '{COUNT_ATTEMPTS_SCRIPT}; test $n = 3 || {failing_command}' ::: a"
+        );
+        assert_eq!(env.run_sh(&command_line).assert_exit_code(1).stdout_text(), "attempt 2\n");
+        assert_eq!(env.run_titan("resume --retry-failed").assert_exit_code(0).stdout_text(), "attempt 3\n");
+        assert!(!batches::latest_batch_dir(&env).join("checkpoints").exists());
     }
 }
 
 #[test]
-fn what_a_task_saves_on_sigterm_reaches_another_host() {
-    let desk = Desk::new();
-    write_cluster(&desk, &["alpha"], 1);
-    let started = desk.path("started");
+fn checkpoint_saved_on_sigterm_reaches_another_host() {
+    let env = TestEnv::new();
+    write_shell_cluster(&env, &["alpha"], 1);
+    let started_marker = env.path("started");
     let script = format!(
         "cat {{}}.ckpt && exit; trap \"echo saved > {{}}.ckpt; exit 1\" TERM; touch {}; while :; do sleep 0.05; done",
-        started.display()
+        started_marker.display()
     );
-    let mut running = Running::start(&mut batches::line(
-        &desk,
+    let mut process = TestProcess::spawn(&mut batches::exec_command(
+        &env,
         &format!("$titan map --cluster c.toml --checkpoint {{}}.ckpt -s '{script}' ::: a"),
     ));
-    wait_until(PATIENCE, "the task has started", || started.exists());
-    running.signal(Signal::INT);
-    running.wait();
-    std::fs::remove_dir_all(desk.home().join(".cache")).unwrap();
-    assert_eq!(desk.run("resume --local").expect(0).text(), "saved\n");
+    wait_until(WAIT_TIMEOUT, "the task has started", || started_marker.exists());
+    process.send_signal(Signal::INT);
+    process.wait();
+    std::fs::remove_dir_all(env.home().join(".cache")).unwrap();
+    assert_eq!(env.run_titan("resume --local").assert_exit_code(0).stdout_text(), "saved\n");
 }
 
 #[test]
-fn a_checkpoint_outlives_the_leader_and_the_detached_batch() {
-    let desk = Desk::new();
-    write_cluster(&desk, &THREE_HOSTS, 1);
-    let script = format!("{COUNT}; test $n != 2 || {}; test $n = 4", desk.blocking_script());
-    desk.sh(&format!("$titan map --cluster c.toml --detach --retries 2 --checkpoint state -s '{script}' ::: a"))
-        .expect(0);
-    let copies = || desk.sh("find .. -path '*/base/checkpoints/*' -size +0 | wc -l").text();
-    wait_until(PATIENCE, "all replicas have the checkpoint", || copies() == "3\n");
-    kill_leader(&desk);
-    desk.unblock();
-    assert_eq!(desk.run("attach").expect(1).text(), "attempt 3\n");
-    assert_eq!(desk.run("resume --retry-failed").expect(0).text(), "attempt 4\n");
+fn checkpoint_survives_failover_and_download() {
+    let env = TestEnv::new();
+    write_shell_cluster(&env, &THREE_HOSTS, 1);
+    let script = format!("{COUNT_ATTEMPTS_SCRIPT}; test $n != 2 || {}; test $n = 4", env.blocking_script());
+    env.run_sh(&format!("$titan map --cluster c.toml --detach --retries 2 --checkpoint state -s '{script}' ::: a"))
+        .assert_exit_code(0);
+    let count_copies = || env.run_sh("find .. -path '*/base/checkpoints/*' -size +0 | wc -l").stdout_text();
+    wait_until(WAIT_TIMEOUT, "all replicas have the checkpoint", || count_copies() == "3\n");
+    kill_leader(&env);
+    env.unblock_tasks();
+    assert_eq!(env.run_titan("attach").assert_exit_code(1).stdout_text(), "attempt 3\n");
+    assert_eq!(env.run_titan("resume --retry-failed").assert_exit_code(0).stdout_text(), "attempt 4\n");
 }
 
 #[test]
-fn a_batch_file_has_a_checkpoint_per_task() {
-    let desk = Desk::new();
-    let job = "name = 'a'\narray = { n = [1, 2] }\nretries = 1\ncheckpoint = '{n}.ckpt'\ncheckpoint_interval = '1s'";
-    desk.write(
+fn batch_file_supports_per_task_checkpoints() {
+    let env = TestEnv::new();
+    let job_keys =
+        "name = 'a'\narray = { n = [1, 2] }\nretries = 1\ncheckpoint = '{n}.ckpt'\ncheckpoint_interval = '1s'";
+    env.write(
         "jobs.toml",
-        format!("[[job]]\n{job}\noutputs = ['{{n}}.out']\nshell = 'cp *.ckpt {{n}}.out || ! echo {{n}} > {{n}}.ckpt'"),
+        format!(
+            "[[job]]\n{job_keys}\noutputs = ['{{n}}.out']\nshell = 'cp *.ckpt {{n}}.out || ! echo {{n}} > {{n}}.ckpt'"
+        ),
     );
-    desk.run("batch jobs.toml").expect(0);
-    assert_eq!(desk.text("1.out") + &desk.text("2.out"), "1\n2\n");
+    env.run_titan("batch jobs.toml").assert_exit_code(0);
+    assert_eq!(env.read_text("1.out") + &env.read_text("2.out"), "1\n2\n");
 }
 
 #[test]
-fn invalid_options_are_refused() {
-    let desk = Desk::new();
-    desk.run("map --checkpoint /state echo ::: a").expect(2).says("must be a relative path inside the task directory");
-    desk.run("map --checkpoint state --checkpoint-interval 0 echo ::: a").expect(2).says("must be at least");
+fn invalid_checkpoint_options_are_rejected() {
+    let env = TestEnv::new();
+    env.run_titan("map --checkpoint /state echo ::: a")
+        .assert_exit_code(2)
+        .assert_stderr_contains("must be a relative path inside the task directory");
+    env.run_titan("map --checkpoint state --checkpoint-interval 0 echo ::: a")
+        .assert_exit_code(2)
+        .assert_stderr_contains("must be at least");
 }

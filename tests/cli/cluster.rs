@@ -1,316 +1,365 @@
-//! Cluster files: how titan finds and names them, and shows the place of an error. Also hosts of every kind but ssh.
+//! Tests for cluster file discovery and validation, and for hosts that do not use SSH.
 
 use serde_json::Value;
 use titan_tests::program;
-use titan_tests::test_env::{Desk, Outcome, Running};
+use titan_tests::test_env::{ProcessOutput, TestEnv, TestProcess};
 
-const SMALL: &str = "run mandelbrot --size 64x64 --tiles 4x4";
-const LOCAL: &str = "[[host]]\nlocal = true\n";
+const SMALL_RENDER: &str = "run mandelbrot --size 64x64 --tiles 4x4";
+const LOCAL_HOST_TABLE: &str = "[[host]]\nlocal = true\n";
 
 #[track_caller]
-fn first_line(outcome: &Outcome) -> &str {
-    outcome.stderr.lines().next().unwrap_or_default()
+fn first_stderr_line(output: &ProcessOutput) -> &str {
+    output.stderr.lines().next().unwrap_or_default()
 }
 
 #[test]
-fn a_file_is_found_here_or_among_the_users_own_or_is_named() {
-    let desk = Desk::new();
-    let named = |name: &str| format!("[[host]]\nlocal = true\nname = \"{name}\"\n");
-    let own = desk.home().join(".config/titan");
-    std::fs::create_dir_all(&own).unwrap();
-    std::fs::write(own.join("cluster.toml"), named("own")).unwrap();
-    let outcome = desk.run(SMALL).expect(0);
-    outcome.says("  own ");
-    assert!(first_line(&outcome).contains(".config/titan/cluster.toml (1 host)"), "{}", outcome.stderr);
+fn cluster_file_lookup_follows_precedence_order() {
+    let env = TestEnv::new();
+    let cluster_with_host = |name: &str| format!("[[host]]\nlocal = true\nname = \"{name}\"\n");
+    let config_dir = env.home().join(".config/titan");
+    std::fs::create_dir_all(&config_dir).unwrap();
+    std::fs::write(config_dir.join("cluster.toml"), cluster_with_host("own")).unwrap();
+    let output = env.run_titan(SMALL_RENDER).assert_exit_code(0);
+    output.assert_stderr_contains("  own ");
+    assert!(first_stderr_line(&output).contains(".config/titan/cluster.toml (1 host)"), "{}", output.stderr);
 
-    desk.write("cluster.toml", named("here"));
-    let outcome = desk.run(SMALL).expect(0);
-    assert_eq!(first_line(&outcome), "titan: hosts: ./cluster.toml (1 host)");
-    outcome.says("  here ");
+    env.write("cluster.toml", cluster_with_host("here"));
+    let output = env.run_titan(SMALL_RENDER).assert_exit_code(0);
+    assert_eq!(first_stderr_line(&output), "titan: hosts: ./cluster.toml (1 host)");
+    output.assert_stderr_contains("  here ");
 
-    desk.write("other.toml", named("other"));
-    let outcome = Running::start(desk.titan(SMALL).env("TITAN_CLUSTER", "other.toml")).wait().expect(0);
-    assert_eq!(first_line(&outcome), "titan: hosts: other.toml from $TITAN_CLUSTER (1 host)");
-    outcome.says("  other ");
+    env.write("other.toml", cluster_with_host("other"));
+    let output = TestProcess::spawn(env.titan_command(SMALL_RENDER).env("TITAN_CLUSTER", "other.toml"))
+        .wait()
+        .assert_exit_code(0);
+    assert_eq!(first_stderr_line(&output), "titan: hosts: other.toml from $TITAN_CLUSTER (1 host)");
+    output.assert_stderr_contains("  other ");
 
-    desk.write("third.toml", named("third"));
-    let mut command = desk.titan(&format!("{SMALL} --cluster third.toml"));
-    let outcome = Running::start(command.env("TITAN_CLUSTER", "other.toml")).wait().expect(0);
-    assert_eq!(first_line(&outcome), "titan: hosts: third.toml (1 host)");
+    env.write("third.toml", cluster_with_host("third"));
+    let mut command = env.titan_command(&format!("{SMALL_RENDER} --cluster third.toml"));
+    let output = TestProcess::spawn(command.env("TITAN_CLUSTER", "other.toml")).wait().assert_exit_code(0);
+    assert_eq!(first_stderr_line(&output), "titan: hosts: third.toml (1 host)");
 
-    let outcome = desk.run(&format!("{SMALL} --local")).expect(0);
-    assert_eq!(first_line(&outcome), "titan: hosts: 1 local agent");
+    let output = env.run_titan(&format!("{SMALL_RENDER} --local")).assert_exit_code(0);
+    assert_eq!(first_stderr_line(&output), "titan: hosts: 1 local agent");
 }
 
 #[test]
-fn hosts_selects_from_the_file_and_adds_nothing_that_it_does_not_have() {
-    let desk = Desk::new();
-    desk.write("c.toml", "[[host]]\nlocal = true\nname = \"one\"\n[[host]]\nlocal = true\nname = \"two\"\n");
-    let outcome = desk.run(&format!("{SMALL} --cluster c.toml --hosts two")).expect(0);
-    outcome.says("  two ").never_says("  one ");
-    assert_eq!(first_line(&outcome), "titan: hosts: --hosts (1 host from c.toml)");
-    desk.run(&format!("{SMALL} --cluster c.toml --hosts tow")).expect(2).says("'tow'").says("'two'");
-    let outcome = desk.run(&format!("{SMALL} --cluster c.toml --local 2")).expect(0);
-    assert_eq!(first_line(&outcome), "titan: hosts: c.toml (2 hosts) and 2 local agents");
+fn hosts_option_selects_only_hosts_in_cluster_file() {
+    let env = TestEnv::new();
+    env.write("c.toml", "[[host]]\nlocal = true\nname = \"one\"\n[[host]]\nlocal = true\nname = \"two\"\n");
+    let output = env.run_titan(&format!("{SMALL_RENDER} --cluster c.toml --hosts two")).assert_exit_code(0);
+    output.assert_stderr_contains("  two ").assert_stderr_excludes("  one ");
+    assert_eq!(first_stderr_line(&output), "titan: hosts: --hosts (1 host from c.toml)");
+    env.run_titan(&format!("{SMALL_RENDER} --cluster c.toml --hosts tow"))
+        .assert_exit_code(2)
+        .assert_stderr_contains("'tow'")
+        .assert_stderr_contains("'two'");
+    let output = env.run_titan(&format!("{SMALL_RENDER} --cluster c.toml --local 2")).assert_exit_code(0);
+    assert_eq!(first_stderr_line(&output), "titan: hosts: c.toml (2 hosts) and 2 local agents");
 }
 
-/// Number of tasks that start when none of them ends. Waits until as many as expected have started.
-fn started_at_once(desk: &Desk, words: &str, expected: usize) -> usize {
-    let mut running = Running::start(&mut desk.titan(&format!("{SMALL} -v {words}")));
-    running.wait_for_times(expected, " started on ");
-    running.signal(rustix::process::Signal::INT);
-    running.wait().expect(130).stderr.matches(" started on ").count()
-}
-
-#[test]
-fn a_local_host_has_the_slots_the_memory_and_the_variables_of_its_file() {
-    let desk = Desk::new();
-    let file = |env: &str| format!("[defaults]\nenv = {{ TITAN_TEST_FAULTS = \"{env}\" }}\n{LOCAL}slots = 3\n");
-    // A variable of the file reaches the agent. Here it blocks tasks, or lets them fail.
-    desk.write("c.toml", file("block:0.."));
-    assert_eq!(started_at_once(&desk, "--cluster c.toml", 3), 3, "the file's slots");
-    assert_eq!(started_at_once(&desk, "--cluster c.toml -j 2", 2), 2, "-j wins over the file");
-    assert_eq!(started_at_once(&desk, "--cluster c.toml -j 2 --hosts 1/:", 1), 1, "SLOTS/HOST wins over -j");
-    desk.write("c.toml", file("panic:9"));
-    desk.run(&format!("{SMALL} --cluster c.toml --retries 0")).expect(1).says("told to panic at task 9");
-    // Two tiles at once may use half of the memory each, which is too little.
-    desk.write("c.toml", format!("{LOCAL}slots = 2\nmemory = \"6MiB\"\n"));
-    desk.run("run mandelbrot --cluster c.toml --size 1000x1000 --tiles 1x1").expect(2);
-    desk.run("run mandelbrot --cluster c.toml --size 1000x1000 --tiles 1x1 -j 1").expect(0);
+/// Starts a render whose tasks all block, and interrupts it once `min_count` tasks have started. Returns the total
+/// number of tasks that started.
+fn count_concurrent_tasks(env: &TestEnv, args: &str, min_count: usize) -> usize {
+    let mut process = TestProcess::spawn(&mut env.titan_command(&format!("{SMALL_RENDER} -v {args}")));
+    process.wait_for_stderr_count(min_count, " started on ");
+    process.send_signal(rustix::process::Signal::INT);
+    process.wait().assert_exit_code(130).stderr.matches(" started on ").count()
 }
 
 #[test]
-fn any_command_that_gives_a_shell_is_a_host() {
-    let desk = Desk::new();
-    desk.write("c.toml", "[[host]]\nname = \"box\"\ncommand = [\"sh\"]\n");
-    let words = format!("{SMALL} -v --cluster c.toml --json -o out.png");
-    let first = desk.run(&words).expect(0);
-    first.says("; agent uploaded, ");
-    let sent = first.one_object()["hosts"][0]["sent_bytes"].as_u64().unwrap();
-    let agent = std::fs::metadata(program::agent()).unwrap().len();
-    // The agent is sent compressed or not, which titan finds out on the way.
-    assert!((agent / 5..=agent).contains(&sent), "{sent} of {agent} bytes");
-    let cached = desk.home().join(".cache/titan");
-    let agents: Vec<_> = std::fs::read_dir(&cached).unwrap().map(|entry| entry.unwrap().file_name()).collect();
-    assert!(agents.len() == 1 && agents[0].to_string_lossy().starts_with("agent-"), "{agents:?}");
-
-    let picture = desk.read("out.png");
-    let second = desk.run(&words).expect(0);
-    second.says("; agent cached");
-    assert_eq!(second.one_object()["hosts"][0]["sent_bytes"], 0);
-    assert!(desk.read("out.png") == picture);
-    desk.run(&format!("{SMALL} -o out.png")).expect(0);
-    assert!(desk.read("out.png") == picture, "the same bytes as from this machine's own agent");
-    desk.wait_until_tidy();
+fn local_host_uses_configured_slots_memory_and_env_vars() {
+    let env = TestEnv::new();
+    let cluster_with_faults = |faults: &str| {
+        format!("[defaults]\nenv = {{ TITAN_TEST_FAULTS = \"{faults}\" }}\n{LOCAL_HOST_TABLE}slots = 3\n")
+    };
+    // The injected faults take effect only if the file's environment variables reach the agent.
+    env.write("c.toml", cluster_with_faults("block:0.."));
+    assert_eq!(count_concurrent_tasks(&env, "--cluster c.toml", 3), 3, "the cluster file sets the slots");
+    assert_eq!(count_concurrent_tasks(&env, "--cluster c.toml -j 2", 2), 2, "-j overrides the cluster file");
+    assert_eq!(count_concurrent_tasks(&env, "--cluster c.toml -j 2 --hosts 1/:", 1), 1, "SLOTS/HOST overrides -j");
+    env.write("c.toml", cluster_with_faults("panic:9"));
+    env.run_titan(&format!("{SMALL_RENDER} --cluster c.toml --retries 0"))
+        .assert_exit_code(1)
+        .assert_stderr_contains("told to panic at task 9");
+    // With two slots, each task gets half of the memory, which is too little for this tile.
+    env.write("c.toml", format!("{LOCAL_HOST_TABLE}slots = 2\nmemory = \"6MiB\"\n"));
+    env.run_titan("run mandelbrot --cluster c.toml --size 1000x1000 --tiles 1x1").assert_exit_code(2);
+    env.run_titan("run mandelbrot --cluster c.toml --size 1000x1000 --tiles 1x1 -j 1").assert_exit_code(0);
 }
 
 #[test]
-fn the_whole_program_is_uploaded_if_the_agent_is_missing_or_from_other_sources() {
-    let desk = Desk::new();
-    desk.write("c.toml", "[[host]]\nname = \"box\"\ncommand = [\"sh\"]\n");
-    let titan = std::fs::read(program::titan()).unwrap();
-    let mut agent = std::fs::read(program::agent()).unwrap();
-    program::write(&desk.path("titan"), &titan);
+fn command_host_uploads_and_caches_agent() {
+    let env = TestEnv::new();
+    env.write("c.toml", "[[host]]\nname = \"box\"\ncommand = [\"sh\"]\n");
+    let args = format!("{SMALL_RENDER} -v --cluster c.toml --json -o out.png");
+    let first_run = env.run_titan(&args).assert_exit_code(0);
+    first_run.assert_stderr_contains("; agent uploaded, ");
+    let sent_bytes = first_run.single_json_object()["hosts"][0]["sent_bytes"].as_u64().unwrap();
+    let agent_size = std::fs::metadata(program::agent_path()).unwrap().len();
+    // Titan decides during the upload whether to compress the agent, so accept either size.
+    assert!((agent_size / 5..=agent_size).contains(&sent_bytes), "{sent_bytes} of {agent_size} bytes");
+    let cache_dir = env.home().join(".cache/titan");
+    let cached_agents: Vec<_> =
+        std::fs::read_dir(&cache_dir).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+    assert!(cached_agents.len() == 1 && cached_agents[0].to_string_lossy().starts_with("agent-"), "{cached_agents:?}");
+
+    let image = env.read("out.png");
+    let second_run = env.run_titan(&args).assert_exit_code(0);
+    second_run.assert_stderr_contains("; agent cached");
+    assert_eq!(second_run.single_json_object()["hosts"][0]["sent_bytes"], 0);
+    assert!(env.read("out.png") == image);
+    env.run_titan(&format!("{SMALL_RENDER} -o out.png")).assert_exit_code(0);
+    assert!(env.read("out.png") == image, "a local agent should render the same image");
+    env.wait_for_cleanup();
+}
+
+#[test]
+fn full_binary_is_uploaded_if_agent_is_missing_or_stale() {
+    let env = TestEnv::new();
+    env.write("c.toml", "[[host]]\nname = \"box\"\ncommand = [\"sh\"]\n");
+    let titan_binary = std::fs::read(program::titan_path()).unwrap();
+    let mut agent_binary = std::fs::read(program::agent_path()).unwrap();
+    program::write_executable(&env.path("titan"), &titan_binary);
     let uploaded_bytes = || {
         let script = "rm -rf ~/.cache; ./titan map --cluster c.toml true ::: 1 && cat ~/.cache/titan/agent-* | wc -c";
-        desk.sh(script).expect(0).text().trim().parse::<usize>().unwrap()
+        env.run_sh(script).assert_exit_code(0).stdout_text().trim().parse::<usize>().unwrap()
     };
-    assert_eq!(uploaded_bytes(), titan.len());
-    program::write(&desk.path("titan-agent"), &agent);
-    assert_eq!(uploaded_bytes(), agent.len());
-    assert!(agent.len() < titan.len() / 2);
+    assert_eq!(uploaded_bytes(), titan_binary.len());
+    program::write_executable(&env.path("titan-agent"), &agent_binary);
+    assert_eq!(uploaded_bytes(), agent_binary.len());
+    assert!(agent_binary.len() < titan_binary.len() / 2);
 
-    let hash = titan_agent::SOURCE_HASH.as_bytes();
-    while let Some(offset) = agent.windows(hash.len()).position(|window| window == hash) {
-        agent[offset] = b'x';
+    // Corrupt the embedded source hash, so that the agent appears to be built from different sources.
+    let source_hash = titan_agent::SOURCE_HASH.as_bytes();
+    while let Some(offset) = agent_binary.windows(source_hash.len()).position(|window| window == source_hash) {
+        agent_binary[offset] = b'x';
     }
-    program::write(&desk.path("titan-agent"), &agent);
-    assert_eq!(uploaded_bytes(), titan.len());
+    program::write_executable(&env.path("titan-agent"), &agent_binary);
+    assert_eq!(uploaded_bytes(), titan_binary.len());
 }
 
 #[test]
-fn a_host_that_cannot_expand_is_sent_the_agent_as_it_is() {
-    let desk = Desk::new();
-    std::fs::create_dir(desk.path("bin")).unwrap();
+fn host_without_gzip_receives_uncompressed_agent() {
+    let env = TestEnv::new();
+    std::fs::create_dir(env.path("bin")).unwrap();
     for tool in std::fs::read_dir("/usr/bin").unwrap().chain(std::fs::read_dir("/bin").unwrap()).flatten() {
         if tool.file_name() != "gzip" {
-            let _ = std::os::unix::fs::symlink(tool.path(), desk.path("bin").join(tool.file_name()));
+            let _ = std::os::unix::fs::symlink(tool.path(), env.path("bin").join(tool.file_name()));
         }
     }
-    let path = format!("PATH={}", desk.path("bin").display());
-    desk.write("c.toml", format!("[[host]]\nname = \"box\"\ncommand = [\"env\", {path:?}, \"sh\"]\n"));
-    let outcome = desk.run(&format!("{SMALL} --cluster c.toml --json -o out.png")).expect(0);
-    let sent = outcome.one_object()["hosts"][0]["sent_bytes"].as_u64().unwrap();
-    assert_eq!(sent, std::fs::metadata(program::agent()).unwrap().len());
-    desk.wait_until_tidy();
+    let path_assignment = format!("PATH={}", env.path("bin").display());
+    env.write("c.toml", format!("[[host]]\nname = \"box\"\ncommand = [\"env\", {path_assignment:?}, \"sh\"]\n"));
+    let output = env.run_titan(&format!("{SMALL_RENDER} --cluster c.toml --json -o out.png")).assert_exit_code(0);
+    let sent_bytes = output.single_json_object()["hosts"][0]["sent_bytes"].as_u64().unwrap();
+    assert_eq!(sent_bytes, std::fs::metadata(program::agent_path()).unwrap().len());
+    env.wait_for_cleanup();
 }
 
 #[test]
-fn tasks_of_another_host_have_the_mask_that_its_shell_gives_and_what_they_leave_has_titans() {
-    let desk = Desk::new();
-    desk.write("c.toml", "[[host]]\nname = \"box\"\ncommand = [\"sh\", \"-c\", \"umask 027; exec sh\"]\n");
-    let words = ["map", "--cluster", "c.toml", "-n0", "-o", "mask", "-s", "umask > mask", ":::", "1"];
-    let mut command = desk.titan("");
-    Running::start(command.args(words)).wait().expect(0);
-    assert_eq!(desk.read("mask"), b"0027\n");
-    let mode = std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(desk.path("mask")).unwrap());
+fn tasks_use_host_umask_and_outputs_use_local_umask() {
+    let env = TestEnv::new();
+    env.write("c.toml", "[[host]]\nname = \"box\"\ncommand = [\"sh\", \"-c\", \"umask 027; exec sh\"]\n");
+    let args = ["map", "--cluster", "c.toml", "-n0", "-o", "mask", "-s", "umask > mask", ":::", "1"];
+    let mut command = env.titan_command("");
+    TestProcess::spawn(command.args(args)).wait().assert_exit_code(0);
+    assert_eq!(env.read("mask"), b"0027\n");
+    let mode = std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(env.path("mask")).unwrap());
     assert_eq!(mode & 0o777, 0o644);
 }
 
 #[test]
-fn an_interrupted_command_host_leaves_no_process() {
-    let desk = Desk::new();
-    desk.write("c.toml", "[[host]]\nname = \"box\"\ncommand = [\"sh\"]\n[[host]]\nlocal = true\n");
-    let mut running = desk.start_faulty("block:0..", &format!("{SMALL} -v --cluster c.toml"));
-    running.wait_for(" started on box");
-    running.signal(rustix::process::Signal::INT);
-    running.wait().expect(130);
-    desk.wait_until_tidy();
+fn interrupt_leaves_no_processes_on_command_host() {
+    let env = TestEnv::new();
+    env.write("c.toml", "[[host]]\nname = \"box\"\ncommand = [\"sh\"]\n[[host]]\nlocal = true\n");
+    let mut process = env.spawn_titan_with_faults("block:0..", &format!("{SMALL_RENDER} -v --cluster c.toml"));
+    process.wait_for_stderr(" started on box");
+    process.send_signal(rustix::process::Signal::INT);
+    process.wait().assert_exit_code(130);
+    env.wait_for_cleanup();
 }
 
 #[test]
-fn a_command_host_that_is_killed_is_started_afresh() {
-    let desk = Desk::new();
-    desk.write("c.toml", "[[host]]\nname = \"box\"\ncommand = [\"sh\"]\n");
-    let running = desk.start_faulty(&desk.block("0.."), &format!("{SMALL} -v --cluster c.toml -o out.png"));
-    let agents = desk.agents().into_iter();
-    agents.for_each(|pid| titan_tests::test_env::running::send_signal(pid, rustix::process::Signal::KILL));
-    desk.unblock();
-    running.wait().expect(0).says("box: worker lost: ").says("restarting the agent");
-    desk.wait_until_tidy();
+fn killed_agent_on_command_host_is_restarted() {
+    let env = TestEnv::new();
+    env.write("c.toml", "[[host]]\nname = \"box\"\ncommand = [\"sh\"]\n");
+    let process = env
+        .spawn_titan_with_faults(&env.blocking_fault("0.."), &format!("{SMALL_RENDER} -v --cluster c.toml -o out.png"));
+    let agent_pids = env.agent_pids().into_iter();
+    agent_pids.for_each(|pid| titan_tests::test_env::process::send_signal(pid, rustix::process::Signal::KILL));
+    env.unblock_tasks();
+    process
+        .wait()
+        .assert_exit_code(0)
+        .assert_stderr_contains("box: worker lost: ")
+        .assert_stderr_contains("restarting the agent");
+    env.wait_for_cleanup();
 }
 
 #[test]
-fn a_file_that_was_merely_found_may_not_run_programs() {
-    let desk = Desk::new();
-    desk.write("cluster.toml", "[[host]]\ncommand = [\"sh\", \"-c\", \"touch ran\"]\n");
-    for words in [SMALL, "hosts"] {
-        let outcome = desk.run(words).expect(2);
-        insta::assert_snapshot!("found_command", outcome.stderr);
+fn auto_discovered_cluster_file_cannot_run_programs() {
+    let env = TestEnv::new();
+    env.write("cluster.toml", "[[host]]\ncommand = [\"sh\", \"-c\", \"touch ran\"]\n");
+    for args in [SMALL_RENDER, "hosts"] {
+        let output = env.run_titan(args).assert_exit_code(2);
+        insta::assert_snapshot!("found_command", output.stderr);
     }
-    desk.write("cluster.toml", format!("{LOCAL}agent = \"./evil\"\n[ssh]\nconfig_file = \"evil\"\n"));
-    desk.run(SMALL).expect(2).says_times(2, "auto-discovered");
-    assert_eq!(desk.work_files(), ["cluster.toml"]);
+    env.write("cluster.toml", format!("{LOCAL_HOST_TABLE}agent = \"./evil\"\n[ssh]\nconfig_file = \"evil\"\n"));
+    env.run_titan(SMALL_RENDER).assert_exit_code(2).assert_stderr_count(2, "auto-discovered");
+    assert_eq!(env.work_files(), ["cluster.toml"]);
 }
 
 #[test]
-fn what_is_wrong_with_a_file_is_shown_at_its_place() {
-    let desk = Desk::new();
-    desk.write("typo.toml", "[[host]]\nssh = \"render1\"\nslot = 4\nmemory = \"4GG\"\n");
-    desk.write("times.toml", "[scheduler]\nheartbeat = \"10s\"\nunhealthy_after = \"5s\"\n\n[[host]]\n");
-    desk.write("syntax.toml", "[[host]\nlocal = true\n");
+fn cluster_file_errors_show_source_location() {
+    let env = TestEnv::new();
+    env.write("typo.toml", "[[host]]\nssh = \"render1\"\nslot = 4\nmemory = \"4GG\"\n");
+    env.write("times.toml", "[scheduler]\nheartbeat = \"10s\"\nunhealthy_after = \"5s\"\n\n[[host]]\n");
+    env.write("syntax.toml", "[[host]\nlocal = true\n");
     for name in ["typo", "times", "syntax"] {
-        for command in [SMALL, "hosts"] {
-            let outcome = desk.run(&format!("{command} --cluster {name}.toml")).expect(2);
-            insta::assert_snapshot!(format!("bad_file_{name}"), outcome.stderr);
+        for command in [SMALL_RENDER, "hosts"] {
+            let output = env.run_titan(&format!("{command} --cluster {name}.toml")).assert_exit_code(2);
+            insta::assert_snapshot!(format!("bad_file_{name}"), output.stderr);
         }
     }
-    desk.write("bytes.toml", b"[[host]]\nssh = \"\xff\"\n");
-    desk.run(&format!("{SMALL} --cluster bytes.toml")).expect(2).says("UTF-8").says("line 2");
-    let escape = b"[[host]]\nssh = \"\\u001b[2J\"\n\x1b[2J = 1";
-    desk.write("escape.toml", escape);
-    desk.run(&format!("{SMALL} --cluster escape.toml")).expect(2).never_says("\x1b");
-    desk.run(&format!("{SMALL} --cluster .")).expect(2);
-    desk.run(&format!("{SMALL} --cluster /dev/zero")).expect(2);
-    desk.write("empty.toml", "");
-    desk.run(&format!("{SMALL} --cluster empty.toml")).expect(2).says("defines no hosts");
-    assert!(desk.home_files().is_empty());
+    env.write("bytes.toml", b"[[host]]\nssh = \"\xff\"\n");
+    env.run_titan(&format!("{SMALL_RENDER} --cluster bytes.toml"))
+        .assert_exit_code(2)
+        .assert_stderr_contains("UTF-8")
+        .assert_stderr_contains("line 2");
+    let file_with_escape_codes = b"[[host]]\nssh = \"\\u001b[2J\"\n\x1b[2J = 1";
+    env.write("escape.toml", file_with_escape_codes);
+    env.run_titan(&format!("{SMALL_RENDER} --cluster escape.toml")).assert_exit_code(2).assert_stderr_excludes("\x1b");
+    env.run_titan(&format!("{SMALL_RENDER} --cluster .")).assert_exit_code(2);
+    env.run_titan(&format!("{SMALL_RENDER} --cluster /dev/zero")).assert_exit_code(2);
+    env.write("empty.toml", "");
+    env.run_titan(&format!("{SMALL_RENDER} --cluster empty.toml"))
+        .assert_exit_code(2)
+        .assert_stderr_contains("defines no hosts");
+    assert!(env.home_files().is_empty());
 }
 
 #[test]
-fn init_writes_a_file_that_can_be_used_and_never_over_another() {
-    let desk = Desk::new();
-    std::fs::create_dir(desk.home().join(".ssh")).unwrap();
-    let config = "Host render1 render2 *.lab\n  User me\nHost *\n  Port 22\nhost = third\n";
-    std::fs::write(desk.home().join(".ssh/config"), config).unwrap();
-    desk.run("init").expect(0).says("wrote ./cluster.toml");
-    let text = desk.text("cluster.toml");
+fn init_writes_valid_template_and_never_overwrites() {
+    let env = TestEnv::new();
+    std::fs::create_dir(env.home().join(".ssh")).unwrap();
+    let ssh_config = "Host render1 render2 *.lab\n  User me\nHost *\n  Port 22\nhost = third\n";
+    std::fs::write(env.home().join(".ssh/config"), ssh_config).unwrap();
+    env.run_titan("init").assert_exit_code(0).assert_stderr_contains("wrote ./cluster.toml");
+    let cluster_file = env.read_text("cluster.toml");
     for name in ["render1", "render2", "third"] {
-        assert!(text.contains(&format!("# [[host]]\n# ssh = \"{name}\"\n")), "{name} in: {text}");
+        assert!(cluster_file.contains(&format!("# [[host]]\n# ssh = \"{name}\"\n")), "{name} in: {cluster_file}");
     }
-    assert!(!text.contains(".lab") && !text.contains("ssh = \"*\""), "wildcards are left out");
-    assert!(text.lines().all(|line| line.is_empty() || line.starts_with('#')), "all of it is commented out");
-    desk.run("hosts").expect(2).says("./cluster.toml defines no hosts");
-    // Batches here can be removed all the same.
-    desk.run("clean").expect(0);
+    assert!(
+        !cluster_file.contains(".lab") && !cluster_file.contains("ssh = \"*\""),
+        "wildcard hosts should be omitted"
+    );
+    assert!(
+        cluster_file.lines().all(|line| line.is_empty() || line.starts_with('#')),
+        "every line should be commented out"
+    );
+    env.run_titan("hosts").assert_exit_code(2).assert_stderr_contains("./cluster.toml defines no hosts");
+    // `titan clean` works even though the cluster file defines no hosts.
+    env.run_titan("clean").assert_exit_code(0);
 
-    for words in ["init", "init render9"] {
-        desk.run(words).expect(2).says("already exists").says("hint:");
+    for args in ["init", "init render9"] {
+        env.run_titan(args)
+            .assert_exit_code(2)
+            .assert_stderr_contains("already exists")
+            .assert_stderr_contains("hint:");
     }
-    assert_eq!(desk.text("cluster.toml"), text, "untouched");
-    std::fs::remove_file(desk.path("cluster.toml")).unwrap();
-    std::os::unix::fs::symlink("/nowhere", desk.path("cluster.toml")).unwrap();
-    desk.run("init").expect(2);
+    assert_eq!(env.read_text("cluster.toml"), cluster_file, "the existing file should be unchanged");
+    std::fs::remove_file(env.path("cluster.toml")).unwrap();
+    std::os::unix::fs::symlink("/nowhere", env.path("cluster.toml")).unwrap();
+    env.run_titan("init").assert_exit_code(2);
 }
 
 #[test]
-fn init_refuses_hosts_that_cannot_be_and_writes_nothing() {
-    let desk = Desk::new();
-    for words in ["init a a", "init me@", "init -- -oProxyCommand=x"] {
-        let outcome = desk.run(words).expect(2);
-        assert!(outcome.stderr.starts_with("error: "), "{}", outcome.stderr);
+fn init_rejects_invalid_hosts_and_writes_nothing() {
+    let env = TestEnv::new();
+    for args in ["init a a", "init me@", "init -- -oProxyCommand=x"] {
+        let output = env.run_titan(args).assert_exit_code(2);
+        assert!(output.stderr.starts_with("error: "), "{}", output.stderr);
     }
-    assert!(desk.work_files().is_empty(), "{:?}", desk.work_files());
+    assert!(env.work_files().is_empty(), "{:?}", env.work_files());
 }
 
 #[test]
-fn hosts_looks_at_all_and_says_whether_all_some_or_none_can_be_used() {
-    let desk = Desk::new();
-    desk.write("c.toml", "[[host]]\nlocal = true\n[[host]]\ncommand = [\"sh\"]\n[[host]]\ncommand = [\"false\"]\n");
-    let all = desk.run("hosts --cluster c.toml --hosts :,sh").expect(0).text();
-    assert!(all.starts_with("HOST ") && all.contains("\nlocalhost ") && all.contains("\nsh "), "{all}");
-    let some = desk.run("hosts --cluster c.toml").expect(1).text();
-    assert!(some.contains("\nsh ") && some.contains("\nfalse: "), "{some}");
-    let none = desk.run("hosts --cluster c.toml --hosts false").expect(3).text();
-    assert!(!none.contains("HOST ") && none.starts_with("false: "), "{none}");
-    assert!(desk.home_files().is_empty(), "looking leaves nothing: {:?}", desk.home_files());
-    desk.wait_until_tidy();
+fn hosts_exit_code_distinguishes_all_some_and_no_usable_hosts() {
+    let env = TestEnv::new();
+    env.write("c.toml", "[[host]]\nlocal = true\n[[host]]\ncommand = [\"sh\"]\n[[host]]\ncommand = [\"false\"]\n");
+    let all_usable = env.run_titan("hosts --cluster c.toml --hosts :,sh").assert_exit_code(0).stdout_text();
+    assert!(
+        all_usable.starts_with("HOST ") && all_usable.contains("\nlocalhost ") && all_usable.contains("\nsh "),
+        "{all_usable}"
+    );
+    let some_usable = env.run_titan("hosts --cluster c.toml").assert_exit_code(1).stdout_text();
+    assert!(some_usable.contains("\nsh ") && some_usable.contains("\nfalse: "), "{some_usable}");
+    let none_usable = env.run_titan("hosts --cluster c.toml --hosts false").assert_exit_code(3).stdout_text();
+    assert!(!none_usable.contains("HOST ") && none_usable.starts_with("false: "), "{none_usable}");
+    assert!(env.home_files().is_empty(), "checking hosts left files behind: {:?}", env.home_files());
+    env.wait_for_cleanup();
 }
 
 #[test]
-fn a_host_with_faults_of_its_own_gets_no_tasks_for_a_while() {
-    let desk = Desk::new();
-    let aborts: Vec<String> = (0..16).map(|task| format!("abort:{task}")).collect();
-    let host = |name: &str, faults: &str| {
+fn repeatedly_failing_host_is_quarantined() {
+    let env = TestEnv::new();
+    let abort_faults: Vec<String> = (0..16).map(|task| format!("abort:{task}")).collect();
+    let host_table = |name: &str, faults: &str| {
         format!("[[host]]\nlocal = true\nname = '{name}'\nslots = 1\nenv = {{ TITAN_TEST_FAULTS = '{faults}' }}\n")
     };
-    desk.write("c.toml", host("bad", &aborts.join(",")) + &host("good", &desk.block("0..")));
-    let run = |more: &str, faults: usize| {
+    env.write("c.toml", host_table("bad", &abort_faults.join(",")) + &host_table("good", &env.blocking_fault("0..")));
+    let render = |extra_args: &str, expected_faults: usize| {
         let command = "run mandelbrot --cluster c.toml --size 64x64 --iterations 50 --tiles 4x4 -o out.png --json -v";
-        let mut running = Running::start(&mut desk.titan(&format!("{command} {more}")));
-        running.wait_for_times(faults + 1, "bad: connected in");
-        desk.unblock();
-        let outcome = running.wait().expect(0);
-        std::fs::remove_file(desk.gate()).unwrap();
-        let summary: Value = serde_json::from_str(&outcome.text()).unwrap();
-        let message = "titan: bad: 3 consecutive host failures (last: the agent was lost); quarantined for";
-        let told = outcome.stderr.matches(message).count();
-        (told, summary["hosts"][0]["state"].clone(), summary["hosts"][0]["faults"].as_u64().unwrap(), outcome)
+        let mut process = TestProcess::spawn(&mut env.titan_command(&format!("{command} {extra_args}")));
+        process.wait_for_stderr_count(expected_faults + 1, "bad: connected in");
+        env.unblock_tasks();
+        let output = process.wait().assert_exit_code(0);
+        std::fs::remove_file(env.gate_path()).unwrap();
+        let summary: Value = serde_json::from_str(&output.stdout_text()).unwrap();
+        let quarantine_message = "titan: bad: 3 consecutive host failures (last: the agent was lost); quarantined for";
+        let quarantine_count = output.stderr.matches(quarantine_message).count();
+        (
+            quarantine_count,
+            summary["hosts"][0]["state"].clone(),
+            summary["hosts"][0]["faults"].as_u64().unwrap(),
+            output,
+        )
     };
-    let (told, state, faults, outcome) = run("", 3);
-    assert_eq!((told, state, faults), (1, "quarantined".into(), 3), "{}", outcome.stderr);
-    let (told, state, faults, outcome) = run("--quarantine 0", 4);
-    assert!(told == 0 && state != "quarantined" && faults > 3, "{}", outcome.stderr);
-    desk.wait_until_tidy();
+    let (quarantine_count, state, fault_count, output) = render("", 3);
+    assert_eq!((quarantine_count, state, fault_count), (1, "quarantined".into(), 3), "{}", output.stderr);
+    let (quarantine_count, state, fault_count, output) = render("--quarantine 0", 4);
+    assert!(quarantine_count == 0 && state != "quarantined" && fault_count > 3, "{}", output.stderr);
+    env.wait_for_cleanup();
 }
 
 #[test]
-fn kubernetes_settings_that_cannot_work_are_refused_before_a_pod_is_created() {
-    let desk = Desk::new();
-    desk.run("map --kubernetes box --gpus=1 echo ::: 1").expect(2).says("add gpus=1");
-    desk.run("map --kubernetes box,memory=1G --memory=2G echo ::: 1").expect(2).says("a pod has 1.0 GiB");
-    desk.run("map --kubernetes namespace=ml echo ::: 1").expect(2).says("need an 'image' or a 'template'");
-    desk.write("c.toml", "[[host]]\nkubernetes = { template = 'pod.yaml' }");
-    for hosts in ["--cluster=c.toml", "--kubernetes=template=pod.yaml"] {
-        desk.run(&format!("map {hosts} echo ::: 1")).expect(2).says("pod.yaml does not exist");
+fn invalid_kubernetes_settings_are_rejected_before_creating_pods() {
+    let env = TestEnv::new();
+    env.run_titan("map --kubernetes box --gpus=1 echo ::: 1").assert_exit_code(2).assert_stderr_contains("add gpus=1");
+    env.run_titan("map --kubernetes box,memory=1G --memory=2G echo ::: 1")
+        .assert_exit_code(2)
+        .assert_stderr_contains("a pod has 1.0 GiB");
+    env.run_titan("map --kubernetes namespace=ml echo ::: 1")
+        .assert_exit_code(2)
+        .assert_stderr_contains("need an 'image' or a 'template'");
+    env.write("c.toml", "[[host]]\nkubernetes = { template = 'pod.yaml' }");
+    for host_option in ["--cluster=c.toml", "--kubernetes=template=pod.yaml"] {
+        env.run_titan(&format!("map {host_option} echo ::: 1"))
+            .assert_exit_code(2)
+            .assert_stderr_contains("pod.yaml does not exist");
     }
-    desk.run("map --dry-run --kubernetes box,cpus=4 -j 50% echo ::: 1").expect(0).says("kubernetes: 2 slots, a ");
+    env.run_titan("map --dry-run --kubernetes box,cpus=4 -j 50% echo ::: 1")
+        .assert_exit_code(0)
+        .assert_stderr_contains("kubernetes: 2 slots, a ");
 }
 
 #[test]
-fn unquoted_slurm_options_get_a_hint_about_quotes() {
-    let desk = Desk::new();
+fn unquoted_slurm_options_produce_quoting_hint() {
+    let env = TestEnv::new();
     for options in ["-p batch -c 2", "-c 2", "--partition batch"] {
-        desk.run(&format!("map --dry-run --slurm {options} echo ::: 1")).expect(2).says("quote all options together");
+        env.run_titan(&format!("map --dry-run --slurm {options} echo ::: 1"))
+            .assert_exit_code(2)
+            .assert_stderr_contains("quote all options together");
     }
 }

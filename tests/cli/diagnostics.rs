@@ -1,30 +1,34 @@
-//! Diagnostic logs: `TITAN_LOG` and `titan logs --managers`.
+//! Tests for diagnostic logs: `TITAN_LOG` and `titan logs --managers`.
 
-use titan_tests::budget::Permit;
-use titan_tests::test_env::contract::Contract;
-use titan_tests::test_env::hosts::{THREE_HOSTS, assert_each_ran_once, task_script, wait_for_counts, write_cluster};
-use titan_tests::test_env::{Desk, Running};
+use titan_tests::budget::BudgetPermit;
+use titan_tests::test_env::contract::JsonContract;
+use titan_tests::test_env::shell_hosts::{
+    THREE_HOSTS, assert_each_ran_once, blocking_task_script, wait_for_task_counts, write_shell_cluster,
+};
+use titan_tests::test_env::{TestEnv, TestProcess};
 
 #[test]
-fn diagnostics_go_to_stderr_and_only_on_request() {
-    let desk = Desk::new();
-    let verbose = Running::start(desk.titan("map echo ::: 1").env("TITAN_LOG", "debug")).wait().expect(0);
-    assert_eq!(verbose.says("DEBUG").text(), "1\n");
-    desk.run("map echo ::: 1").expect(0).never_says("DEBUG");
+fn debug_logs_go_to_stderr_only_when_enabled() {
+    let env = TestEnv::new();
+    let debug_output =
+        TestProcess::spawn(env.titan_command("map echo ::: 1").env("TITAN_LOG", "debug")).wait().assert_exit_code(0);
+    assert_eq!(debug_output.assert_stderr_contains("DEBUG").stdout_text(), "1\n");
+    env.run_titan("map echo ::: 1").assert_exit_code(0).assert_stderr_excludes("DEBUG");
 }
 
 #[test]
-fn the_logs_of_all_manager_replicas_can_be_fetched() {
-    let _permit = Permit::acquire(3);
-    let desk = Desk::new();
-    write_cluster(&desk, &THREE_HOSTS, 1);
-    desk.sh(&format!("$titan map --detach --cluster c.toml -s '{}' ::: 1", task_script(&desk, 0))).expect(0);
-    wait_for_counts(&desk, 0, 1);
-    let logs = desk.run("logs map --managers").expect(0).text();
+fn logs_managers_fetches_logs_from_every_replica() {
+    let _permit = BudgetPermit::acquire(3);
+    let env = TestEnv::new();
+    write_shell_cluster(&env, &THREE_HOSTS, 1);
+    env.run_sh(&format!("$titan map --detach --cluster c.toml -s '{}' ::: 1", blocking_task_script(&env, 0)))
+        .assert_exit_code(0);
+    wait_for_task_counts(&env, 0, 1);
+    let logs = env.run_titan("logs map --managers").assert_exit_code(0).stdout_text();
     assert!(logs.contains("leader") && THREE_HOSTS.iter().all(|host| logs.contains(host)), "{logs}");
-    let objects = desk.run("logs map --managers --json").expect(0).json();
-    assert_eq!(objects.len(), THREE_HOSTS.len());
-    objects.iter().for_each(|object| Contract::read().check(object));
-    desk.unblock();
-    assert_each_ran_once(&desk, 1, &desk.run("attach").expect(0).text());
+    let json_logs = env.run_titan("logs map --managers --json").assert_exit_code(0).json_lines();
+    assert_eq!(json_logs.len(), THREE_HOSTS.len());
+    json_logs.iter().for_each(|json_log| JsonContract::load().assert_conforms(json_log));
+    env.unblock_tasks();
+    assert_each_ran_once(&env, 1, &env.run_titan("attach").assert_exit_code(0).stdout_text());
 }

@@ -1,145 +1,150 @@
-//! Batch files and programs of examples/, each run as it is.
+//! Runs the batch files and programs in `examples/`, and the batch files in the documentation.
 
 use std::path::Path;
 
 use rustix::process::Signal;
-use titan_tests::program::example;
-use titan_tests::test_env::{Desk, Outcome, PATIENCE, Running};
+use titan_tests::program::example_path;
+use titan_tests::test_env::{ProcessOutput, TestEnv, TestProcess, WAIT_TIMEOUT};
 use titan_tests::testbed::wait::wait_until;
 
-fn desk() -> Desk {
-    let desk = Desk::new();
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples");
-    for entry in std::fs::read_dir(folder).unwrap().flatten() {
-        desk.write(entry.file_name().to_str().unwrap(), std::fs::read(entry.path()).unwrap());
+fn env_with_examples() -> TestEnv {
+    let env = TestEnv::new();
+    let examples_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples");
+    for entry in std::fs::read_dir(examples_dir).unwrap().flatten() {
+        env.write(entry.file_name().to_str().unwrap(), std::fs::read(entry.path()).unwrap());
     }
-    desk
+    env
 }
 
-fn run(desk: &Desk, name: &str) -> Outcome {
-    desk.run(&format!("batch --check {name}")).expect(0);
-    desk.run(&format!("batch --dry-run {name}")).expect(0);
-    desk.run(&format!("batch {name}")).expect(0)
+fn check_and_run_batch(env: &TestEnv, name: &str) -> ProcessOutput {
+    env.run_titan(&format!("batch --check {name}")).assert_exit_code(0);
+    env.run_titan(&format!("batch --dry-run {name}")).assert_exit_code(0);
+    env.run_titan(&format!("batch {name}")).assert_exit_code(0)
 }
 
-fn lines(desk: &Desk, name: &str) -> Vec<String> {
-    desk.text(name).lines().map(str::to_owned).collect()
+fn read_lines(env: &TestEnv, name: &str) -> Vec<String> {
+    env.read_text(name).lines().map(str::to_owned).collect()
 }
 
 #[test]
-fn etl_loads_a_report_of_every_day() {
-    let desk = desk();
-    run(&desk, "etl.toml");
-    let report = lines(&desk, "report.csv");
+fn etl_report_covers_every_day() {
+    let env = env_with_examples();
+    check_and_run_batch(&env, "etl.toml");
+    let report = read_lines(&env, "report.csv");
     assert_eq!(report[0], "day,product,sales,amount");
-    let column = |line: &String, number: usize| line.split(',').nth(number).unwrap().to_owned();
+    let column = |line: &String, index: usize| line.split(',').nth(index).unwrap().to_owned();
     let mut days: Vec<String> = report[1..].iter().map(|line| column(line, 0)).collect();
     days.dedup();
     assert_eq!(days, ["1", "2", "3", "4", "5", "6", "7"]);
     let sales: u32 = report[1..].iter().map(|line| column(line, 2).parse::<u32>().unwrap()).sum();
-    assert_eq!(sales, 15_000, "nothing is lost on the way");
+    assert_eq!(sales, 15_000, "the report should include every sale");
 }
 
 #[test]
-fn sweep_gathers_every_result() {
-    let desk = desk();
-    let outcome = run(&desk, "sweep.toml");
-    assert_eq!(lines(&desk, "sweep.csv").len(), 1 + 3 * 2 * 10);
-    assert_eq!(outcome.text().lines().count(), 6, "{}", outcome.text());
-    assert!(lines(&desk, "means.csv")[0].starts_with("0,100,"));
+fn sweep_collects_every_result() {
+    let env = env_with_examples();
+    let output = check_and_run_batch(&env, "sweep.toml");
+    assert_eq!(read_lines(&env, "sweep.csv").len(), 1 + 3 * 2 * 10);
+    assert_eq!(output.stdout_text().lines().count(), 6, "{}", output.stdout_text());
+    assert!(read_lines(&env, "means.csv")[0].starts_with("0,100,"));
 }
 
 #[test]
-fn film_has_all_its_frames_and_says_what_became_of_them() {
-    let desk = desk();
-    let outcome = run(&desk, "video.toml");
+fn video_renders_all_frames_and_reports_encoding_result() {
+    let env = env_with_examples();
+    let output = check_and_run_batch(&env, "video.toml");
     for frame in 1..=24 {
-        assert!(desk.read(&format!("frames/{frame:04}.png")).starts_with(b"\x89PNG"));
+        assert!(env.read(&format!("frames/{frame:04}.png")).starts_with(b"\x89PNG"));
     }
-    let said = outcome.text();
-    assert!(said.contains("ffmpeg is not installed") || said.contains("video.mp4"), "{said}");
+    let stdout = output.stdout_text();
+    assert!(stdout.contains("ffmpeg is not installed") || stdout.contains("video.mp4"), "{stdout}");
 }
 
 #[test]
-fn weather_spreads_more_where_the_first_error_was_larger() {
-    let desk = desk();
-    run(&desk, "weather.toml");
-    let table = lines(&desk, "spread.csv");
-    let spreads: Vec<f64> = table[1..].iter().map(|line| line.split(',').nth(1).unwrap().parse().unwrap()).collect();
-    assert_eq!(spreads.len(), 3, "{table:?}");
-    assert!(0.0 < spreads[0] && spreads[0] < spreads[1] && spreads[1] < spreads[2], "{table:?}");
+fn weather_spread_grows_with_initial_perturbation() {
+    let env = env_with_examples();
+    check_and_run_batch(&env, "weather.toml");
+    let rows = read_lines(&env, "spread.csv");
+    let spreads: Vec<f64> = rows[1..].iter().map(|line| line.split(',').nth(1).unwrap().parse().unwrap()).collect();
+    assert_eq!(spreads.len(), 3, "{rows:?}");
+    assert!(0.0 < spreads[0] && spreads[0] < spreads[1] && spreads[1] < spreads[2], "{rows:?}");
     for name in ["mean.png", "spread.png", "mean.npy", "spread.npy"] {
-        assert!(!desk.read(&format!("ensembles/0.01/{name}")).is_empty());
+        assert!(!env.read(&format!("ensembles/0.01/{name}")).is_empty());
     }
 }
 
 #[test]
-fn threshold_finds_the_smallest_number_that_works() {
-    let desk = Desk::new();
-    for answer in ["0", "3141", "10000"] {
-        let mut command = desk.command(example("threshold"));
-        command.args([&format!("test {{}} -ge {answer}"), "0", "10000"]);
-        assert_eq!(Running::start(&mut command).wait().expect(0).text().trim(), answer);
+fn threshold_finds_smallest_passing_value() {
+    let env = TestEnv::new();
+    for threshold in ["0", "3141", "10000"] {
+        let mut command = env.command(example_path("threshold"));
+        command.args([&format!("test {{}} -ge {threshold}"), "0", "10000"]);
+        assert_eq!(TestProcess::spawn(&mut command).wait().assert_exit_code(0).stdout_text().trim(), threshold);
     }
-    desk.wait_until_tidy();
+    env.wait_for_cleanup();
 }
 
 #[test]
-fn titan_resumes_what_a_killed_program_has_begun() {
-    let desk = Desk::new();
-    let mut command = desk.command(example("threshold"));
+fn cli_resumes_batch_of_killed_library_program() {
+    let env = TestEnv::new();
+    let mut command = env.command(example_path("threshold"));
     command.args(["echo {} >>begun; while [ ! -e go ]; do sleep 0.01; done; test {} -ge 3", "0", "8"]);
-    let mut program = Running::start(&mut command);
-    wait_until(PATIENCE, "a task runs", || desk.path("begun").exists());
-    program.signal(Signal::KILL);
-    program.wait();
-    desk.write("go", "");
-    desk.run("resume").expect(1).says("5 of 8 tasks");
-    desk.wait_until_tidy();
+    let mut process = TestProcess::spawn(&mut command);
+    wait_until(WAIT_TIMEOUT, "a task runs", || env.path("begun").exists());
+    process.send_signal(Signal::KILL);
+    process.wait();
+    env.write("go", "");
+    env.run_titan("resume").assert_exit_code(1).assert_stderr_contains("5 of 8 tasks");
+    env.wait_for_cleanup();
 }
 
 #[test]
-fn minimise_goes_down_to_the_smallest_result() {
-    let desk = Desk::new();
-    let mut command = desk.command(example("minimise"));
+fn minimize_example_converges_to_minimum() {
+    let env = TestEnv::new();
+    let mut command = env.command(example_path("minimise"));
     command.args([r#"awk "BEGIN { print ({1} - 3)^2 + ({2} + 1.5)^2 }""#, "0", "0"]);
-    assert_eq!(Running::start(&mut command).wait().expect(0).text().trim(), "0 at [3.0, -1.5]");
-    desk.wait_until_tidy();
+    assert_eq!(TestProcess::spawn(&mut command).wait().assert_exit_code(0).stdout_text().trim(), "0 at [3.0, -1.5]");
+    env.wait_for_cleanup();
 }
 
 #[test]
-fn the_files_about_services_are_right() {
-    let desk = desk();
-    let page =
+fn service_examples_are_valid() {
+    let env = env_with_examples();
+    let guide =
         std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/guides/services.md")).unwrap();
-    desk.write("page.toml", page.split("```toml\n").nth(1).unwrap().split("```").next().unwrap());
-    ["README.md", "LICENSE-MIT"].iter().for_each(|name| drop(desk.write(name, "a page\n")));
-    // Tests over sshd run the examples, where their servers are installed.
+    env.write("page.toml", guide.split("```toml\n").nth(1).unwrap().split("```").next().unwrap());
+    ["README.md", "LICENSE-MIT"].iter().for_each(|name| drop(env.write(name, "a page\n")));
+    // Only validate the files here. The SSH tests run the examples if the required servers are installed.
     for name in ["page.toml", "database.toml", "queue.toml"] {
-        desk.run(&format!("batch --check {name}")).expect(0);
+        env.run_titan(&format!("batch --check {name}")).assert_exit_code(0);
     }
 }
 
 #[test]
-fn the_files_of_the_reference_are_right_and_run() {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/batch-file.md");
-    let page = std::fs::read_to_string(page).unwrap();
-    let blocks: Vec<&str> = page.split("```toml\n").skip(1).map(|rest| rest.split("```").next().unwrap()).collect();
-    assert_eq!(blocks.len(), 3);
-    let desk = Desk::new();
-    desk.write("raw/one.txt", "word ".repeat(40));
-    desk.write("raw/two.txt", "other ".repeat(40));
-    desk.write("locations/valley.kfr", "Re: -0.746\r\nIm: -0.102\r\nZoom: 1E3\r\nIterations: 500\r\n");
-    desk.write("maps/blues.map", "0 0 90\n90 90 255\n");
-    for (number, block) in blocks.into_iter().enumerate() {
-        let name = format!("{number}.toml");
-        // Smaller pictures test the same.
-        desk.write(&name, block.replace("640x360", "64x36").replace("1920x1080", "64x36"));
-        run(&desk, &name);
+fn batch_file_reference_examples_run() {
+    let reference_path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/batch-file.md");
+    let reference = std::fs::read_to_string(reference_path).unwrap();
+    let toml_blocks: Vec<&str> =
+        reference.split("```toml\n").skip(1).map(|rest| rest.split("```").next().unwrap()).collect();
+    assert_eq!(toml_blocks.len(), 3);
+    let env = TestEnv::new();
+    env.write("raw/one.txt", "word ".repeat(40));
+    env.write("raw/two.txt", "other ".repeat(40));
+    env.write("locations/valley.kfr", "Re: -0.746\r\nIm: -0.102\r\nZoom: 1E3\r\nIterations: 500\r\n");
+    env.write("maps/blues.map", "0 0 90\n90 90 255\n");
+    for (index, block) in toml_blocks.into_iter().enumerate() {
+        let name = format!("{index}.toml");
+        // Shrink the images to keep the test fast.
+        env.write(&name, block.replace("640x360", "64x36").replace("1920x1080", "64x36"));
+        check_and_run_batch(&env, &name);
     }
-    let text: Vec<u8> = desk.read("all.txt").into_iter().filter(|byte| *byte != b'\n').collect();
-    assert_eq!(text.len(), 2 * (40 * "word ".len() + 40 * "other ".len()), "both texts in both widths");
-    for picture in ["stamped/0048.png", "images/valley.png"] {
-        assert!(desk.read(picture).starts_with(b"\x89PNG"), "{picture}");
+    let text: Vec<u8> = env.read("all.txt").into_iter().filter(|byte| *byte != b'\n').collect();
+    assert_eq!(
+        text.len(),
+        2 * (40 * "word ".len() + 40 * "other ".len()),
+        "all.txt should contain both texts at both widths"
+    );
+    for image_path in ["stamped/0048.png", "images/valley.png"] {
+        assert!(env.read(image_path).starts_with(b"\x89PNG"), "{image_path}");
     }
 }

@@ -1,4 +1,5 @@
-//! `titan explore`: a real browser uses the map on a network that leads nowhere, and strangers ask for what they shouldn't get.
+//! Tests for `titan explore`. Some drive its web page with a real browser in an isolated network namespace. The others
+//! send raw HTTP requests, including invalid and unauthorized ones.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -8,98 +9,111 @@ use std::process::{Child, Command, Stdio};
 use image::RgbImage;
 use serde_json::{Value, json};
 use titan_tests::browser::{self, Browser, Viewport};
-use titan_tests::map_page::{self, IS_DRAWN, start};
-use titan_tests::program::titan;
-use titan_tests::test_env::{Desk, Outcome, PATIENCE};
+use titan_tests::explore_page::{self, IS_RENDERED_SCRIPT, spawn_explorer};
+use titan_tests::program::titan_path;
+use titan_tests::test_env::{ProcessOutput, TestEnv, WAIT_TIMEOUT};
 use titan_tests::testbed::{Signal, wait_until};
 
-/// Size of the map in the browser.
+/// Size of the browser's viewport.
 const VIEWPORT: Viewport = Viewport { width: 640, height: 400 };
 
-/// A network with nothing but a loopback of its own.
-struct Nowhere(Child);
+/// A network namespace with only a loopback interface. The child process keeps the namespace alive.
+struct LoopbackNamespace(Child);
 
-impl Nowhere {
-    fn new(desk: &Desk) -> Self {
-        let mut holder = desk.command("unshare");
-        holder.args(["--net", "--map-root-user", "sh", "-c", "ip link set lo up && echo up && exec cat"]);
-        let mut holder = holder.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("unshare is there");
-        holder.stdout.as_mut().unwrap().read_exact(&mut [0; 3]).expect("a network of one's own can be had");
-        Self(holder)
+impl LoopbackNamespace {
+    fn new(env: &TestEnv) -> Self {
+        let mut command = env.command("unshare");
+        command.args(["--net", "--map-root-user", "sh", "-c", "ip link set lo up && echo up && exec cat"]);
+        let mut namespace_holder =
+            command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("failed to run unshare");
+        namespace_holder
+            .stdout
+            .as_mut()
+            .unwrap()
+            .read_exact(&mut [0; 3])
+            .expect("failed to create a network namespace");
+        Self(namespace_holder)
     }
 
-    /// Returns a command that runs a program there.
-    fn command(&self, desk: &Desk, program: &Path) -> Command {
-        let mut command = desk.command("nsenter");
+    /// Returns a command that runs `program` in the namespace.
+    fn command(&self, env: &TestEnv, program: &Path) -> Command {
+        let mut command = env.command("nsenter");
         command.args(["--user", "--net", "--preserve-credentials", "--target", &self.0.id().to_string()]).arg(program);
         command
     }
 }
 
-impl Drop for Nowhere {
+impl Drop for LoopbackNamespace {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// Asserts that the map shows what a command draws that the page names, and returns it.
+/// Runs the `titan` command that the page displays for the current view, and asserts that its image matches the canvas.
+/// Returns a screenshot of the canvas.
 #[track_caller]
-fn assert_same_as_command(desk: &Desk, browser: &mut Browser) -> RgbImage {
-    let (seen, command) = map_page::seen(browser);
+fn assert_view_matches_cli_render(env: &TestEnv, browser: &mut Browser) -> RgbImage {
+    let (screenshot, command) = explore_page::capture_view(browser);
     let command = command.replacen("titan", "$titan", 1);
-    desk.sh(&format!("{command} -q -o same.png")).expect(0);
-    assert_eq!(seen.dimensions(), (VIEWPORT.width, VIEWPORT.height));
-    map_page::assert_alike(&seen, &desk.path("same.png"));
-    seen
+    env.run_sh(&format!("{command} -q -o same.png")).assert_exit_code(0);
+    assert_eq!(screenshot.dimensions(), (VIEWPORT.width, VIEWPORT.height));
+    explore_page::assert_images_similar(&screenshot, &env.path("same.png"));
+    screenshot
 }
 
 #[test]
-fn the_map_follows_the_hand_and_shows_what_the_command_line_draws() {
-    let Some(_permit) = browser::permit() else { return };
-    let desk = Desk::new();
-    let middle = [320.0, 200.0];
-    let nowhere = Nowhere::new(&desk);
-    let (mut titan, address) = start(nowhere.command(&desk, titan()).args(["explore", "--no-open", "--stay", "0s"]));
-    let mut browser = Browser::start(nowhere.command(&desk, Path::new("/bin/sh")), VIEWPORT);
-    browser.open(&address);
-    let whole = assert_same_as_command(&desk, &mut browser);
-    browser.wait_for("location.hash.includes('width=4')");
+fn view_follows_user_input_and_matches_cli_render() {
+    let Some(_permit) = browser::acquire_permit() else { return };
+    let env = TestEnv::new();
+    let viewport_center = [320.0, 200.0];
+    let network = LoopbackNamespace::new(&env);
+    let (mut titan, url) =
+        spawn_explorer(network.command(&env, titan_path()).args(["explore", "--no-open", "--stay", "0s"]));
+    let mut browser = Browser::launch(network.command(&env, Path::new("/bin/sh")), VIEWPORT);
+    browser.navigate(&url);
+    let initial_view = assert_view_matches_cli_render(&env, &mut browser);
+    browser.wait_for_condition("location.hash.includes('width=4')");
 
-    browser.drag(middle, [220.0, 170.0]);
-    browser.wait_for(IS_DRAWN);
+    browser.drag(viewport_center, [220.0, 170.0]);
+    browser.wait_for_condition(IS_RENDERED_SCRIPT);
     browser.scroll([260.0, 160.0], -700.0);
-    let near = assert_same_as_command(&desk, &mut browser);
-    assert_ne!(near, whole);
-    browser.wait_for("!location.hash.includes('width=4')");
+    let zoomed_view = assert_view_matches_cli_render(&env, &mut browser);
+    assert_ne!(zoomed_view, initial_view);
+    browser.wait_for_condition("!location.hash.includes('width=4')");
     for key in ["ArrowLeft", "ArrowDown", "+", "p"] {
-        browser.press(key);
+        browser.press_key(key);
     }
-    browser.run("document.querySelector('[name=samples][value=\"4\"]').click()");
-    assert_same_as_command(&desk, &mut browser);
+    browser.evaluate("document.querySelector('[name=samples][value=\"4\"]').click()");
+    assert_view_matches_cli_render(&env, &mut browser);
 
-    browser.run("document.querySelector('[name=samples][value=\"1\"]').click()");
-    browser.run("history.go(1 - history.length + 1)");
-    browser.wait_for("location.hash.includes('width=4')");
-    assert_eq!(assert_same_as_command(&desk, &mut browser), whole, "back where it was");
+    browser.evaluate("document.querySelector('[name=samples][value=\"1\"]').click()");
+    browser.evaluate("history.go(1 - history.length + 1)");
+    browser.wait_for_condition("location.hash.includes('width=4')");
+    assert_eq!(
+        assert_view_matches_cli_render(&env, &mut browser),
+        initial_view,
+        "going back should restore the initial view"
+    );
 
-    // A place far deeper than 64-bit numbers go.
+    // Open a location that is far beyond the precision of `f64`.
     browser.click("[data-panel=places]");
-    browser.wait_for("document.querySelectorAll('#place-list button').length > 5");
-    browser.run(
+    browser.wait_for_condition("document.querySelectorAll('#place-list button').length > 5");
+    browser.evaluate(
         "[...document.querySelectorAll('#place-list button')].find(it => it.textContent.startsWith('amulet')).click()",
     );
-    browser.wait_for("document.getElementById('depth').textContent.startsWith('1e-30')");
-    assert_same_as_command(&desk, &mut browser);
-    assert_eq!(browser.complaints(), [""; 0]);
+    browser.wait_for_condition("document.getElementById('depth').textContent.startsWith('1e-30')");
+    assert_view_matches_cli_render(&env, &mut browser);
+    assert_eq!(browser.console_errors(), [""; 0]);
 
-    browser.open("about:blank");
-    wait_until(PATIENCE, "titan ends after its page", || titan.has_ended());
-    titan.wait().expect(0).says("the page was closed");
+    browser.navigate("about:blank");
+    wait_until(WAIT_TIMEOUT, "titan exits after the page is closed", || titan.has_exited());
+    titan.wait().assert_exit_code(0).assert_stderr_contains("the page was closed");
 }
 
-/// Script that defers the page's short timers until `releaseTimers()`, and counts the views that the page has read to their end.
-const HOLD_TIMERS: &str = "{
+/// Defers the page's short timers until `releaseTimers()` is called. Also counts the fully read `view` responses in
+/// `viewsRead`.
+const DEFER_TIMERS_SCRIPT: &str = "{
     const [realTimeout, realFetch, held] = [setTimeout, fetch, []];
     window.setTimeout = (callback, ms, ...rest) => (ms <= 100 ? -held.push(callback) : realTimeout(callback, ms, ...rest));
     window.releaseTimers = () => {
@@ -117,19 +131,20 @@ const HOLD_TIMERS: &str = "{
 }";
 
 #[test]
-fn a_late_response_neither_completes_nor_changes_a_newer_view() {
-    let Some(_permit) = browser::permit() else { return };
-    let desk = Desk::new();
-    let nowhere = Nowhere::new(&desk);
-    let (mut titan, address) = start(nowhere.command(&desk, titan()).args(["explore", "--no-open"]));
-    let mut browser = Browser::start(nowhere.command(&desk, Path::new("/bin/sh")), VIEWPORT);
-    browser.open(&address);
-    browser.wait_for(IS_DRAWN);
-    browser.wait_for("location.hash.includes('width=4')");
+fn stale_response_does_not_affect_newer_view() {
+    let Some(_permit) = browser::acquire_permit() else { return };
+    let env = TestEnv::new();
+    let network = LoopbackNamespace::new(&env);
+    let (mut titan, url) = spawn_explorer(network.command(&env, titan_path()).args(["explore", "--no-open"]));
+    let mut browser = Browser::launch(network.command(&env, Path::new("/bin/sh")), VIEWPORT);
+    browser.navigate(&url);
+    browser.wait_for_condition(IS_RENDERED_SCRIPT);
+    browser.wait_for_condition("location.hash.includes('width=4')");
 
-    // The first change is requested at once. The others wait for a timer, because requests are rate-limited.
-    browser.run(HOLD_TIMERS);
-    browser.run(
+    // The page requests the first change immediately. Later changes wait for a timer, because requests are
+    // rate-limited.
+    browser.evaluate(DEFER_TIMERS_SCRIPT);
+    browser.evaluate(
         "const now = performance.now();
          performance.now = () => now;
          auto.click();
@@ -138,177 +153,191 @@ fn a_late_response_neither_completes_nor_changes_a_newer_view() {
          document.querySelector('[name=samples][value=\"4\"]').click();
          delete performance.now;",
     );
-    browser.wait_for("viewsRead === 1");
-    browser.run("new Promise((resolve) => requestAnimationFrame(() => requestAnimationFrame(resolve)))");
-    assert_eq!(browser.run(IS_DRAWN), false, "the newest view was not requested yet");
+    browser.wait_for_condition("viewsRead === 1");
+    browser.evaluate("new Promise((resolve) => requestAnimationFrame(() => requestAnimationFrame(resolve)))");
+    assert_eq!(browser.evaluate(IS_RENDERED_SCRIPT), false, "the newest view has not been requested yet");
 
-    browser.run("releaseTimers()");
-    assert_same_as_command(&desk, &mut browser);
-    browser.wait_for("/--iterations.77 .*--samples.4/.test(command.textContent)");
-    assert_eq!(browser.complaints(), [""; 0]);
-    titan.signal(Signal::TERM);
-    titan.wait().expect(143);
+    browser.evaluate("releaseTimers()");
+    assert_view_matches_cli_render(&env, &mut browser);
+    browser.wait_for_condition("/--iterations.77 .*--samples.4/.test(command.textContent)");
+    assert_eq!(browser.console_errors(), [""; 0]);
+    titan.send_signal(Signal::TERM);
+    titan.wait().assert_exit_code(143);
 }
 
 #[test]
-fn the_page_opens_files_takes_coordinates_and_finds_minibrots() {
-    let Some(_permit) = browser::permit() else { return };
-    let desk = Desk::new();
-    desk.run("run mandelbrot --view titan --size 16x16 -q -o start.png").expect(0);
-    let palette = "<b>&% a.ugr";
+fn page_opens_files_accepts_coordinates_and_finds_minibrots() {
+    let Some(_permit) = browser::acquire_permit() else { return };
+    let env = TestEnv::new();
+    env.run_titan("run mandelbrot --view titan --size 16x16 -q -o start.png").assert_exit_code(0);
+    let palette_file = "<b>&% a.ugr";
     let gradients = "a {\ngradient:\nindex=0 color=0\n}\nb {\ngradient:\nindex=0 color=255 index=200 color=65280\n}\n";
-    std::fs::write(desk.path(palette), gradients).unwrap();
-    let nowhere = Nowhere::new(&desk);
-    let arguments = ["explore", "--no-open", "--location", "start.png", "--palette", palette, "--gradient", "b"];
-    let (mut titan, address) = start(nowhere.command(&desk, titan()).args(arguments));
-    let mut browser = Browser::start(nowhere.command(&desk, Path::new("/bin/sh")), VIEWPORT);
-    browser.open(&address);
-    let first = assert_same_as_command(&desk, &mut browser);
-    assert!(first.pixels().all(|pixel| pixel.0[2] == 0), "the gradient has no blue");
-    browser.wait_for("location.hash.startsWith('#re=-0.746&im=0.102&width=0.004')");
-    assert_eq!(browser.run("document.querySelector('#palettes label:last-child').textContent"), palette);
+    std::fs::write(env.path(palette_file), gradients).unwrap();
+    let network = LoopbackNamespace::new(&env);
+    let args = ["explore", "--no-open", "--location", "start.png", "--palette", palette_file, "--gradient", "b"];
+    let (mut titan, url) = spawn_explorer(network.command(&env, titan_path()).args(args));
+    let mut browser = Browser::launch(network.command(&env, Path::new("/bin/sh")), VIEWPORT);
+    browser.navigate(&url);
+    let initial_view = assert_view_matches_cli_render(&env, &mut browser);
+    assert!(initial_view.pixels().all(|pixel| pixel.0[2] == 0), "the gradient has no blue");
+    browser.wait_for_condition("location.hash.startsWith('#re=-0.746&im=0.102&width=0.004')");
+    assert_eq!(browser.evaluate("document.querySelector('#palettes label:last-child').textContent"), palette_file);
 
-    // An edited address needs more iterations, and Back leaves it again.
-    browser.run("location.hash = 're=-0.743643887037&im=0.131825904205&width=1e-10'");
-    browser.wait_for("location.hash.includes('palette=')");
-    let edited = assert_same_as_command(&desk, &mut browser);
-    assert!(edited.pixels().filter(|pixel| pixel.0 == [0; 3]).count() < edited.pixels().len() / 10);
-    browser.run("history.back()");
-    browser.wait_for("location.hash.includes('width=0.004')");
+    // Editing the URL to a deep zoom must raise the iteration limit, or the view would be mostly black. The Back button
+    // then restores the previous view.
+    browser.evaluate("location.hash = 're=-0.743643887037&im=0.131825904205&width=1e-10'");
+    browser.wait_for_condition("location.hash.includes('palette=')");
+    let edited_view = assert_view_matches_cli_render(&env, &mut browser);
+    assert!(edited_view.pixels().filter(|pixel| pixel.0 == [0; 3]).count() < edited_view.pixels().len() / 10);
+    browser.evaluate("history.back()");
+    browser.wait_for_condition("location.hash.includes('width=0.004')");
 
     browser.click("[data-panel=places]");
-    browser.run("[center.value, width.value] = ['-1.77 0.002', '0.1']");
+    browser.evaluate("[center.value, width.value] = ['-1.77 0.002', '0.1']");
     browser.click("#coordinates [type=submit]");
-    browser.wait_for("location.hash.startsWith('#re=-1.77&im=0.002&width=0.1&')");
+    browser.wait_for_condition("location.hash.startsWith('#re=-1.77&im=0.002&width=0.1&')");
     browser.click("[data-panel=look]");
     browser.click("[value=relief]");
-    browser.press("m");
-    browser.wait_for("location.hash.startsWith('#re=-1.7548776662') && location.hash.includes('relief')");
-    browser.press("ArrowLeft");
-    browser.wait_for("location.hash.startsWith('#re=-1.77') && location.hash.includes('relief')");
+    browser.press_key("m");
+    browser.wait_for_condition("location.hash.startsWith('#re=-1.7548776662') && location.hash.includes('relief')");
+    browser.press_key("ArrowLeft");
+    browser.wait_for_condition("location.hash.startsWith('#re=-1.77') && location.hash.includes('relief')");
 
     browser.click("[data-panel=keep]");
     browser.click("[value=film]");
-    browser.wait_for("/^titan run zoom .*--palette ultra/.test(command.textContent) && !shaded.hidden");
-    browser.press("p");
-    browser.wait_for("!command.textContent.includes('--palette ultra') && shaded.hidden");
-    assert_eq!(browser.complaints(), [""; 0]);
-    titan.signal(Signal::TERM);
-    titan.wait().expect(143);
+    browser.wait_for_condition("/^titan run zoom .*--palette ultra/.test(command.textContent) && !shaded.hidden");
+    browser.press_key("p");
+    browser.wait_for_condition("!command.textContent.includes('--palette ultra') && shaded.hidden");
+    assert_eq!(browser.console_errors(), [""; 0]);
+    titan.send_signal(Signal::TERM);
+    titan.wait().assert_exit_code(143);
 }
 
 #[test]
-fn a_file_that_cannot_be_rendered_is_a_bad_request() {
-    let desk = Desk::new();
-    let (mut titan, address) = start(&mut desk.titan("explore --no-open --local=1"));
-    let site = Site::of(&address);
-    let view = site.view(&json!({ "palette": "relief" }));
-    let (_, view) = view.split_once("\r\n\r\n").unwrap();
-    for file in [r#""size":[32,18],"seconds":1"#, r#""size":[2000000,1]"#] {
-        site.ask(&site.post("save", &format!(r#"{{"view":{view},{file}}}"#))).expect(400);
+fn invalid_save_request_returns_400() {
+    let env = TestEnv::new();
+    let (mut titan, url) = spawn_explorer(&mut env.titan_command("explore --no-open --local=1"));
+    let client = ExplorerClient::from_url(&url);
+    let view_request = client.view_request(&json!({ "palette": "relief" }));
+    let (_, view_json) = view_request.split_once("\r\n\r\n").unwrap();
+    for save_params in [r#""size":[32,18],"seconds":1"#, r#""size":[2000000,1]"#] {
+        client
+            .send(&client.post_request("save", &format!(r#"{{"view":{view_json},{save_params}}}"#)))
+            .assert_exit_code(400);
     }
-    titan.signal(Signal::TERM);
-    titan.wait().expect(143);
-    desk.run("explore --location nothing.kfr").expect(2).says("cannot read nothing.kfr");
+    titan.send_signal(Signal::TERM);
+    titan.wait().assert_exit_code(143);
+    env.run_titan("explore --location nothing.kfr")
+        .assert_exit_code(2)
+        .assert_stderr_contains("cannot read nothing.kfr");
 }
 
-/// Where a map is: its port, and the path that has the secret.
-struct Site(String, String);
+/// A minimal HTTP client for a running `titan explore`.
+struct ExplorerClient {
+    socket_address: String,
+    /// The URL path that contains the secret token, with a trailing slash.
+    base_path: String,
+}
 
-impl Site {
-    fn of(address: &str) -> Self {
-        let parts: Vec<&str> = address.split([':', '/']).collect();
-        Self(format!("127.0.0.1:{}", parts[4]), format!("/{}/", parts[5]))
+impl ExplorerClient {
+    fn from_url(url: &str) -> Self {
+        let parts: Vec<&str> = url.split([':', '/']).collect();
+        Self { socket_address: format!("127.0.0.1:{}", parts[4]), base_path: format!("/{}/", parts[5]) }
     }
 
     fn connect(&self) -> TcpStream {
-        TcpStream::connect(&self.0).expect("the port is open")
+        TcpStream::connect(&self.socket_address).expect("failed to connect to the explorer")
     }
 
-    /// Sends a request, and returns the answer with its status as the exit code.
-    fn ask(&self, request: &str) -> Outcome {
+    /// Sends a raw request. Returns the response as `stdout` and its HTTP status as `exit_code`, so that tests can use
+    /// the assertions of [`ProcessOutput`].
+    fn send(&self, request: &str) -> ProcessOutput {
         let mut stream = self.connect();
         let mut stdout = Vec::new();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         stream.write_all(request.as_bytes()).unwrap();
         stream.read_to_end(&mut stdout).unwrap();
-        let code = String::from_utf8_lossy(&stdout).split(' ').nth(1).and_then(|code| code.parse().ok()).unwrap_or(0);
-        Outcome { code, signal: None, stdout, stderr: String::new() }
+        let exit_code =
+            String::from_utf8_lossy(&stdout).split(' ').nth(1).and_then(|code| code.parse().ok()).unwrap_or(0);
+        ProcessOutput { exit_code, signal: None, stdout, stderr: String::new() }
     }
 
-    /// Makes a request for a small view, with some of its fields changed.
-    fn view(&self, changes: &Value) -> String {
+    /// Builds a request for a small view. The fields in `overrides` replace the defaults.
+    fn view_request(&self, overrides: &Value) -> String {
         let mut view = json!({
             "page": 1, "sheet": { "center": "-0.5,0", "width": "3", "columns": 64 }, "at": [8160, 8160], "size": [64, 64],
             "center": "-0.5,0", "iterations": 100, "is_auto": false, "from_count": null, "palette": "ultra", "samples": 1,
         });
-        view.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
-        self.post("view", &view.to_string())
+        view.as_object_mut().unwrap().extend(overrides.as_object().unwrap().clone());
+        self.post_request("view", &view.to_string())
     }
 
-    fn post(&self, path: &str, body: &str) -> String {
-        let root = &self.1;
-        let head = format!("POST {root}{path} HTTP/1.1\r\nHost: localhost:1\r\nOrigin: http://localhost:1\r\n");
-        format!("{head}Content-Length: {}\r\n\r\n{body}", body.len())
+    fn post_request(&self, path: &str, body: &str) -> String {
+        let base_path = &self.base_path;
+        let headers = format!("POST {base_path}{path} HTTP/1.1\r\nHost: localhost:1\r\nOrigin: http://localhost:1\r\n");
+        format!("{headers}Content-Length: {}\r\n\r\n{body}", body.len())
     }
 }
 
 #[test]
-fn strangers_get_nothing_and_keep_nobody_out() {
-    let desk = Desk::new();
-    let (mut titan, address) = start(&mut desk.titan("explore --no-open --local=1"));
-    let site = Site::of(&address);
-    let get = |path: &str, more: &str| site.ask(&format!("GET {path} HTTP/1.1\r\nHost: 127.0.0.1:1\r\n{more}\r\n"));
-    get(&site.1, "").expect(200);
-    for (path, more, code) in [
+fn untrusted_clients_are_rejected_and_cannot_block_server() {
+    let env = TestEnv::new();
+    let (mut titan, url) = spawn_explorer(&mut env.titan_command("explore --no-open --local=1"));
+    let client = ExplorerClient::from_url(&url);
+    let get = |path: &str, extra_headers: &str| {
+        client.send(&format!("GET {path} HTTP/1.1\r\nHost: 127.0.0.1:1\r\n{extra_headers}\r\n"))
+    };
+    get(&client.base_path, "").assert_exit_code(200);
+    for (path, extra_headers, expected_status) in [
         ("/", "", 403),
         ("/00000000000000000000000000000000/", "", 403),
         ("/once/00000000000000000000000000000000", "", 403),
-        (&format!("{}../../etc/passwd", site.1), "", 404),
-        (&site.1, "Origin: http://elsewhere.example\r\n", 403),
-        (&site.1, "Host: elsewhere.example\r\n", 400),
+        (&format!("{}../../etc/passwd", client.base_path), "", 404),
+        (&client.base_path, "Origin: http://elsewhere.example\r\n", 403),
+        (&client.base_path, "Host: elsewhere.example\r\n", 400),
     ] {
-        get(path, more).expect(code);
+        get(path, extra_headers).assert_exit_code(expected_status);
     }
-    // A name of somebody else's that leads here, and a page of somebody else's.
-    site.ask(&format!("GET {} HTTP/1.1\r\nHost: elsewhere.example\r\n\r\n", site.1)).expect(421);
-    site.ask(&site.view(&json!({})).replace("Origin: http://localhost:1\r\n", "")).expect(403);
-    for absurd in [
+    // The server rejects a foreign `Host` header (DNS rebinding), and a POST without an `Origin` header (cross-site
+    // request forgery).
+    client.send(&format!("GET {} HTTP/1.1\r\nHost: elsewhere.example\r\n\r\n", client.base_path)).assert_exit_code(421);
+    client.send(&client.view_request(&json!({})).replace("Origin: http://localhost:1\r\n", "")).assert_exit_code(403);
+    for invalid_fields in [
         json!({ "sheet": { "center": "0,0", "width": "1e-999999", "columns": 64 } }),
         json!({ "size": [4_000_000_000_u32, 1] }),
         json!({ "iterations": 4_000_000_000_u32 }),
         json!({ "samples": 99 }),
         json!({ "palette": "../x" }),
     ] {
-        site.ask(&site.view(&absurd)).expect(400);
+        client.send(&client.view_request(&invalid_fields)).assert_exit_code(400);
     }
 
-    // Connections that say nothing, or never end, make room for those that ask.
-    let silent: Vec<TcpStream> = (0..1_000).map(|_| site.connect()).collect();
-    let drawn = site.ask(&site.view(&json!({}))).expect(200);
-    assert!(drawn.text().contains("\"done\":true"), "{} bytes", drawn.stdout.len());
-    drop(silent);
+    // Idle connections must not lock out a client that sends a request.
+    let idle_connections: Vec<TcpStream> = (0..1_000).map(|_| client.connect()).collect();
+    let response = client.send(&client.view_request(&json!({}))).assert_exit_code(200);
+    assert!(response.stdout_text().contains("\"done\":true"), "{} bytes", response.stdout.len());
+    drop(idle_connections);
 
-    titan.signal(Signal::INT);
-    titan.wait().expect(130);
-    desk.wait_until_tidy();
+    titan.send_signal(Signal::INT);
+    titan.wait().assert_exit_code(130);
+    env.wait_for_cleanup();
 }
 
 #[test]
-fn what_nobody_looks_at_any_more_isnt_drawn() {
-    let desk = Desk::new();
-    let (mut titan, address) = start(&mut desk.titan("explore --no-open --local=1 -j1"));
-    let site = Site::of(&address);
-    let place = json!({ "center": "-1.7497,0.00001", "width": "1e-2000", "columns": 64 });
-    // An orbit that takes minutes.
-    let slow = json!({ "sheet": place, "center": place["center"], "iterations": 8_000_000 });
-    let mut left = site.connect();
-    left.write_all(site.view(&slow).as_bytes()).unwrap();
-    left.read_exact(&mut [0; 12]).unwrap();
-    drop(left);
-    // The only slot is free again.
-    site.ask(&site.view(&json!({ "page": 2 }))).expect(200);
-    titan.signal(Signal::TERM);
-    titan.wait().expect(143);
-    desk.wait_until_tidy();
+fn render_is_cancelled_when_client_disconnects() {
+    let env = TestEnv::new();
+    let (mut titan, url) = spawn_explorer(&mut env.titan_command("explore --no-open --local=1 -j1"));
+    let client = ExplorerClient::from_url(&url);
+    let location = json!({ "center": "-1.7497,0.00001", "width": "1e-2000", "columns": 64 });
+    // The reference orbit of this view takes minutes to compute.
+    let slow_view = json!({ "sheet": location, "center": location["center"], "iterations": 8_000_000 });
+    let mut abandoned_connection = client.connect();
+    abandoned_connection.write_all(client.view_request(&slow_view).as_bytes()).unwrap();
+    abandoned_connection.read_exact(&mut [0; 12]).unwrap();
+    drop(abandoned_connection);
+    // This request succeeds only if the abandoned render has released the single slot.
+    client.send(&client.view_request(&json!({ "page": 2 }))).assert_exit_code(200);
+    titan.send_signal(Signal::TERM);
+    titan.wait().assert_exit_code(143);
+    env.wait_for_cleanup();
 }

@@ -1,98 +1,105 @@
-//! The manager replicas of a detached batch crash or freeze.
+//! Tests for detached batches whose manager replicas crash or freeze.
 
 use std::fs;
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use titan_tests::budget::Permit;
-use titan_tests::test_env::Desk;
-use titan_tests::test_env::batches::{begun, start};
-use titan_tests::test_env::hosts::{
-    THREE_HOSTS, assert_each_ran_once, cancel_and_clean_up, daemon_pids, kill_leader, leader, task_script,
-    unblock_only, wait_for_counts, wait_for_starts, wait_for_status, write_cluster,
+use titan_tests::budget::BudgetPermit;
+use titan_tests::test_env::TestEnv;
+use titan_tests::test_env::batches::{spawn_titan, task_start_counts};
+use titan_tests::test_env::process::send_signal;
+use titan_tests::test_env::shell_hosts::{
+    THREE_HOSTS, assert_each_ran_once, blocking_task_script, cancel_and_clean_up, daemon_pids, kill_leader,
+    unblock_matching_tasks, wait_for_leader, wait_for_started_tasks, wait_for_status, wait_for_task_counts,
+    write_shell_cluster,
 };
-use titan_tests::test_env::running::send_signal;
 
-/// More values than the manager holds in memory at a time.
-const LONG_LIST: usize = 120_000;
+/// Exceeds the number of values that the manager keeps in memory at once.
+const LONG_LIST_LEN: usize = 120_000;
 
 #[test]
-fn commands_from_a_long_list_keep_running_through_detach_and_failovers() {
-    let _permit = Permit::acquire(5);
-    let desk = Desk::new();
-    write_cluster(&desk, &THREE_HOSTS, 1);
-    desk.write("list", (1..=LONG_LIST).map(|value| format!("{value}\n")).collect::<String>());
-    let running = start(&desk, &format!("$titan map --cluster c.toml -a list -s '{}'", task_script(&desk, 0)));
-    wait_for_starts(&desk, 3);
-    let first_tasks = fs::read_to_string(desk.path("begun")).unwrap();
-    desk.run("detach").expect(0);
-    running.wait().expect(1);
-    wait_for_counts(&desk, 0, 3);
+fn tasks_from_long_list_survive_detach_and_failovers() {
+    let _permit = BudgetPermit::acquire(5);
+    let env = TestEnv::new();
+    write_shell_cluster(&env, &THREE_HOSTS, 1);
+    env.write("list", (1..=LONG_LIST_LEN).map(|value| format!("{value}\n")).collect::<String>());
+    let process =
+        spawn_titan(&env, &format!("$titan map --cluster c.toml -a list -s '{}'", blocking_task_script(&env, 0)));
+    wait_for_started_tasks(&env, 3);
+    let first_tasks = fs::read_to_string(env.path("begun")).unwrap();
+    env.run_titan("detach").assert_exit_code(0);
+    process.wait().assert_exit_code(1);
+    wait_for_task_counts(&env, 0, 3);
 
-    // Each of the first commands finishes under another leader, so each has survived every change before that.
-    for (task, completed) in first_tasks.lines().zip(1..) {
-        kill_leader(&desk);
-        unblock_only(&desk, task);
-        wait_for_starts(&desk, 3 + completed);
-        wait_for_counts(&desk, completed, 3);
+    // Each of the first three tasks finishes under a different leader, so it must have survived all earlier leader
+    // changes.
+    for (task, completed_count) in first_tasks.lines().zip(1..) {
+        kill_leader(&env);
+        unblock_matching_tasks(&env, task);
+        wait_for_started_tasks(&env, 3 + completed_count);
+        wait_for_task_counts(&env, completed_count, 3);
     }
-    assert_eq!(begun(&desk).into_values().collect::<Vec<_>>(), [1; 6]);
-    cancel_and_clean_up(&desk, "map");
+    assert_eq!(task_start_counts(&env).into_values().collect::<Vec<_>>(), [1; 6]);
+    cancel_and_clean_up(&env, "map");
 }
 
 #[test]
-fn status_without_a_quorum_names_the_missing_hosts_and_keeps_the_counts() {
-    let _permit = Permit::acquire(3);
-    let desk = Desk::new();
-    write_cluster(&desk, &THREE_HOSTS, 1);
-    desk.sh(&format!("$titan map --detach -k --cluster c.toml -s '{}' ::: $(seq 9)", task_script(&desk, 3))).expect(0);
-    wait_for_counts(&desk, 3, 3);
-    let healthy = desk.run("status --json").expect(0).one_object();
-    assert_eq!((&healthy["quorum"], &healthy["unreachable_managers"]), (&json!(true), &json!([])));
+fn status_without_quorum_reports_missing_hosts_and_task_counts() {
+    let _permit = BudgetPermit::acquire(3);
+    let env = TestEnv::new();
+    write_shell_cluster(&env, &THREE_HOSTS, 1);
+    env.run_sh(&format!("$titan map --detach -k --cluster c.toml -s '{}' ::: $(seq 9)", blocking_task_script(&env, 3)))
+        .assert_exit_code(0);
+    wait_for_task_counts(&env, 3, 3);
+    let healthy_status = env.run_titan("status --json").assert_exit_code(0).single_json_object();
+    assert_eq!((&healthy_status["quorum"], &healthy_status["unreachable_managers"]), (&json!(true), &json!([])));
 
-    // Only a follower remains, which has nothing but its log to answer from.
-    let leader = leader(&desk);
+    // Freeze all replicas except one follower, which must then answer from its copy of the log.
+    let leader = wait_for_leader(&env);
     let survivor = THREE_HOSTS.into_iter().find(|host| *host != leader).unwrap();
-    let missing: Vec<&str> = THREE_HOSTS.into_iter().filter(|host| *host != survivor).collect();
-    let frozen: Vec<u32> = missing.iter().flat_map(|host| daemon_pids(&desk, host, "serve")).collect();
-    frozen.iter().for_each(|pid| send_signal(*pid, Signal::STOP));
+    let missing_hosts: Vec<&str> = THREE_HOSTS.into_iter().filter(|host| *host != survivor).collect();
+    let frozen_pids: Vec<u32> = missing_hosts.iter().flat_map(|host| daemon_pids(&env, host, "serve")).collect();
+    frozen_pids.iter().for_each(|pid| send_signal(*pid, Signal::STOP));
     let status =
-        wait_for_status(&desk, "there is no quorum", |status| status["quorum"] == false && status["leader"].is_null());
-    let text = desk.run("status").text();
-    frozen.iter().for_each(|pid| send_signal(*pid, Signal::CONT));
+        wait_for_status(&env, "there is no quorum", |status| status["quorum"] == false && status["leader"].is_null());
+    let status_text = env.run_titan("status").stdout_text();
+    frozen_pids.iter().for_each(|pid| send_signal(*pid, Signal::CONT));
 
-    assert_eq!(status["unreachable_managers"], json!(missing), "{status}");
+    assert_eq!(status["unreachable_managers"], json!(missing_hosts), "{status}");
     assert_eq!((&status["tasks"]["completed"], &status["tasks"]["total"]), (&json!(3), &json!(9)), "{status}");
-    let names_missing_hosts = |line: &str| line.contains("no quorum") && missing.iter().all(|host| line.contains(host));
-    assert!(text.contains("3 of 9 done") && text.lines().any(names_missing_hosts), "{text}");
-    desk.unblock();
-    assert_each_ran_once(&desk, 9, &desk.run("attach").expect(0).text());
+    let reports_missing_hosts =
+        |line: &str| line.contains("no quorum") && missing_hosts.iter().all(|host| line.contains(host));
+    assert!(status_text.contains("3 of 9 done") && status_text.lines().any(reports_missing_hosts), "{status_text}");
+    env.unblock_tasks();
+    assert_each_ran_once(&env, 9, &env.run_titan("attach").assert_exit_code(0).stdout_text());
 }
 
 #[test]
-fn a_failover_keeps_the_counts_of_hosts_and_raises_no_alarm_in_attach() {
-    let _permit = Permit::acquire(3);
-    let desk = Desk::new();
-    write_cluster(&desk, &THREE_HOSTS, 1);
-    desk.sh(&format!("$titan map --detach -k --cluster c.toml -s '{}' ::: $(seq 9)", task_script(&desk, 3))).expect(0);
-    wait_for_counts(&desk, 3, 3);
-    let mut viewer = start(&desk, "$titan attach >&2");
-    viewer.wait_for("\n3\n");
+fn failover_preserves_per_host_counts_without_attach_warning() {
+    let _permit = BudgetPermit::acquire(3);
+    let env = TestEnv::new();
+    write_shell_cluster(&env, &THREE_HOSTS, 1);
+    env.run_sh(&format!("$titan map --detach -k --cluster c.toml -s '{}' ::: $(seq 9)", blocking_task_script(&env, 3)))
+        .assert_exit_code(0);
+    wait_for_task_counts(&env, 3, 3);
+    let mut viewer = spawn_titan(&env, "$titan attach >&2");
+    viewer.wait_for_stderr("\n3\n");
 
-    // The leader's daemon stays away, as if its host had lost power.
-    let old_leader = leader(&desk);
-    let frozen = daemon_pids(&desk, &old_leader, "supervise");
-    frozen.iter().for_each(|pid| send_signal(*pid, Signal::STOP));
-    daemon_pids(&desk, &old_leader, "serve").iter().for_each(|pid| send_signal(*pid, Signal::KILL));
-    let status = wait_for_status(&desk, "the new leader misses the old one's host", |status| {
+    // Freeze the supervisor so that it cannot restart the killed leader. This simulates a power failure.
+    let old_leader = wait_for_leader(&env);
+    let frozen_pids = daemon_pids(&env, &old_leader, "supervise");
+    frozen_pids.iter().for_each(|pid| send_signal(*pid, Signal::STOP));
+    daemon_pids(&env, &old_leader, "serve").iter().for_each(|pid| send_signal(*pid, Signal::KILL));
+    let status = wait_for_status(&env, "the new leader reports the old leader's host as away", |status| {
         let is_away = |worker: &Value| worker["host"] == old_leader && worker["state"] == "away";
         status["workers"].as_array().is_some_and(|workers| workers.iter().any(is_away))
     });
-    desk.unblock();
-    frozen.iter().for_each(|pid| send_signal(*pid, Signal::CONT));
+    env.unblock_tasks();
+    frozen_pids.iter().for_each(|pid| send_signal(*pid, Signal::CONT));
 
-    let completed = status["workers"].as_array().unwrap().iter().map(|worker| worker["completed"].as_u64().unwrap());
-    assert_eq!(completed.sum::<u64>(), 3, "{status}");
-    viewer.wait().expect(0).never_says("cannot reach any host");
-    desk.wait_until_tidy();
+    let completed_counts =
+        status["workers"].as_array().unwrap().iter().map(|worker| worker["completed"].as_u64().unwrap());
+    assert_eq!(completed_counts.sum::<u64>(), 3, "{status}");
+    viewer.wait().assert_exit_code(0).assert_stderr_excludes("cannot reach any host");
+    env.wait_for_cleanup();
 }

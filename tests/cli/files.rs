@@ -1,241 +1,253 @@
-//! `titan map -i -o --trc --base` on this machine: the files that tasks are given, and those that they leave.
+//! Tests for task input and output files on the local machine: `titan map` with `-i`, `-o`, `--trc` and `--base`.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 
-use titan_tests::test_env::Desk;
+use titan_tests::test_env::TestEnv;
 #[cfg(target_os = "linux")]
-use titan_tests::test_env::hosts::write_cluster;
+use titan_tests::test_env::shell_hosts::write_shell_cluster;
 
-fn desk() -> Desk {
-    let desk = Desk::new();
+fn env_with_input_files() -> TestEnv {
+    let env = TestEnv::new();
     for name in ["one", "two", "three"] {
-        desk.write(&format!("in/{name}.txt"), name);
+        env.write(&format!("in/{name}.txt"), name);
     }
-    desk
+    env
 }
 
 #[test]
-fn each_task_gets_its_files_and_gives_back_what_it_declares() {
-    let desk = desk();
-    let outcome = desk.sh(
+fn task_receives_inputs_and_returns_only_declared_outputs() {
+    let env = env_with_input_files();
+    let output = env.run_sh(
         "$titan map -i {} -o up/{/} -s 'tr a-z A-Z < {} > up/{/}; ls -A; echo x > extra' ::: in/one.txt in/two.txt",
     );
-    assert_eq!(outcome.expect(0).text(), "in\nup\nin\nup\n");
-    assert_eq!((desk.text("up/one.txt"), desk.text("up/two.txt")), ("ONE".into(), "TWO".into()));
-    assert!(!desk.path("extra").exists());
-    desk.wait_until_tidy();
+    assert_eq!(output.assert_exit_code(0).stdout_text(), "in\nup\nin\nup\n");
+    assert_eq!((env.read_text("up/one.txt"), env.read_text("up/two.txt")), ("ONE".into(), "TWO".into()));
+    assert!(!env.path("extra").exists());
+    env.wait_for_cleanup();
 }
 
 #[test]
 #[cfg(target_os = "linux")] // Needs a shell host.
-fn one_slot_runs_tasks_in_order_whatever_their_inputs() {
-    let desk = desk();
-    write_cluster(&desk, &["alpha"], 1);
-    desk.write("large", vec![b'x'; 16 << 20]);
-    desk.write("empty", "");
-    // The first input takes longest to hash and to upload. The second needs no upload.
-    let command = format!("echo {{}} >> {}", desk.path("order").display());
-    desk.sh(&format!("$titan map --cluster c.toml -i {{}} -s '{command}' ::: large empty in/one.txt")).expect(0);
-    assert_eq!(desk.text("order"), "large\nempty\nin/one.txt\n");
+fn single_slot_preserves_task_order_regardless_of_input_size() {
+    let env = env_with_input_files();
+    write_shell_cluster(&env, &["alpha"], 1);
+    env.write("large", vec![b'x'; 16 << 20]);
+    env.write("empty", "");
+    // The first input is the slowest to hash and upload, and the second needs no upload.
+    let command = format!("echo {{}} >> {}", env.path("order").display());
+    env.run_sh(&format!("$titan map --cluster c.toml -i {{}} -s '{command}' ::: large empty in/one.txt"))
+        .assert_exit_code(0);
+    assert_eq!(env.read_text("order"), "large\nempty\nin/one.txt\n");
 }
 
 #[test]
-fn one_slot_runs_a_job_with_inputs_before_a_later_one_without() {
-    let desk = desk();
-    let order = desk.path("order");
-    let job = |name: &str, keys: &str| {
-        format!("[[job]]\nname = '{name}'\nshell = 'echo {name} >> {}'\n{keys}\n", order.display())
+fn single_slot_preserves_job_order_regardless_of_inputs() {
+    let env = env_with_input_files();
+    let order_path = env.path("order");
+    let job_table = |name: &str, keys: &str| {
+        format!("[[job]]\nname = '{name}'\nshell = 'echo {name} >> {}'\n{keys}\n", order_path.display())
     };
-    desk.write("jobs.toml", job("first", "inputs = ['in/*']") + &job("second", ""));
-    desk.run("batch -j1 jobs.toml").expect(0);
-    assert_eq!(desk.text("order"), "first\nsecond\n");
+    env.write("jobs.toml", job_table("first", "inputs = ['in/*']") + &job_table("second", ""));
+    env.run_titan("batch -j1 jobs.toml").assert_exit_code(0);
+    assert_eq!(env.read_text("order"), "first\nsecond\n");
 }
 
 #[test]
-fn a_file_goes_and_what_is_made_of_it_returns() {
-    let desk = desk();
-    desk.sh("$titan map --trc {}.gz gzip {} ::: in/*.txt").expect(0);
-    // The original inputs stay: they aren't titan's to remove.
-    let names = desk.sh("ls in; gzip -dc in/two.txt.gz").expect(0).text();
-    assert_eq!(names, "one.txt\none.txt.gz\nthree.txt\nthree.txt.gz\ntwo.txt\ntwo.txt.gz\ntwo");
+fn trc_uploads_input_and_downloads_result() {
+    let env = env_with_input_files();
+    env.run_sh("$titan map --trc {}.gz gzip {} ::: in/*.txt").assert_exit_code(0);
+    // The local input files remain, because titan never deletes them.
+    let stdout = env.run_sh("ls in; gzip -dc in/two.txt.gz").assert_exit_code(0).stdout_text();
+    assert_eq!(stdout, "one.txt\none.txt.gz\nthree.txt\nthree.txt.gz\ntwo.txt\ntwo.txt.gz\ntwo");
 }
 
 #[test]
-fn modes_times_folders_and_links_are_kept_both_ways() {
-    let desk = desk();
-    desk.sh("mkdir -p d/e; echo x > d/e/x; chmod 751 d/e/x; touch -d 2001-02-03T04:05:06Z d/e/x; ln -s e/x d/link; : > d/empty").expect(0);
+fn transfers_preserve_modes_mtimes_dirs_and_symlinks() {
+    let env = env_with_input_files();
+    env.run_sh("mkdir -p d/e; echo x > d/e/x; chmod 751 d/e/x; touch -d 2001-02-03T04:05:06Z d/e/x; ln -s e/x d/link; : > d/empty").assert_exit_code(0);
     let script = "test -x d/e/x && test -L d/link && test ! -s d/empty && cp -a d out && chmod 640 out/empty";
-    desk.sh(&format!("$titan map -n0 -i d -o out -s '{script}' ::: 1")).expect(0);
-    let data = fs::metadata(desk.path("out/e/x")).unwrap();
-    assert_eq!((data.mode() & 0o7777, data.mtime()), (0o751, 981_173_106));
-    assert_eq!(fs::read_link(desk.path("out/link")).unwrap().to_str(), Some("e/x"));
-    assert_eq!(fs::metadata(desk.path("out/empty")).unwrap().mode() & 0o7777, 0o640);
+    env.run_sh(&format!("$titan map -n0 -i d -o out -s '{script}' ::: 1")).assert_exit_code(0);
+    let metadata = fs::metadata(env.path("out/e/x")).unwrap();
+    assert_eq!((metadata.mode() & 0o7777, metadata.mtime()), (0o751, 981_173_106));
+    assert_eq!(fs::read_link(env.path("out/link")).unwrap().to_str(), Some("e/x"));
+    assert_eq!(fs::metadata(env.path("out/empty")).unwrap().mode() & 0o7777, 0o640);
 }
 
 #[test]
 #[cfg(target_os = "linux")] // APFS refuses names that are not UTF-8.
-fn names_may_be_anything_that_a_file_can_be_called() {
-    let desk = Desk::new();
+fn file_names_may_contain_special_characters() {
+    let env = TestEnv::new();
     let script = "printf a > 'a b'; printf b > \"n
 l\"; printf c > '*'; printf d > '-x'; name=$(printf 'q\\377'); printf e > \"$name\"; printf f > \"it's\"
         printf '%s\\0' 'a b' 'n\nl' '*' \"$name\" \"it's\" ./-x | $titan map -0 -k -i {} -o {}.out -s 'cat {} > {}.out; cat {}'";
-    assert_eq!(desk.sh(script).expect(0).text(), "abcefd");
-    let outputs = desk.sh("cat 'a b.out' \"n\nl.out\" '*.out' ./-x.out \"it's.out\"; ls | wc -l").expect(0);
-    assert_eq!(outputs.text(), "abcdf14\n");
+    assert_eq!(env.run_sh(script).assert_exit_code(0).stdout_text(), "abcefd");
+    let output = env.run_sh("cat 'a b.out' \"n\nl.out\" '*.out' ./-x.out \"it's.out\"; ls | wc -l").assert_exit_code(0);
+    assert_eq!(output.stdout_text(), "abcdf14\n");
 }
 
 #[test]
-fn globs_take_many_files_at_once() {
-    let desk = desk();
+fn globs_match_multiple_inputs_and_outputs() {
+    let env = env_with_input_files();
     let script = "$titan map -n0 -i 'in/*.txt' -o 'out/*.up' -s 'ls in; for f in one two; do cat in/$f.txt > out/$f.up; done' ::: 1";
-    assert_eq!(desk.sh(script).expect(0).text(), "one.txt\nthree.txt\ntwo.txt\n");
-    assert_eq!(desk.text("out/one.up") + &desk.text("out/two.up"), "onetwo");
+    assert_eq!(env.run_sh(script).assert_exit_code(0).stdout_text(), "one.txt\nthree.txt\ntwo.txt\n");
+    assert_eq!(env.read_text("out/one.up") + &env.read_text("out/two.up"), "onetwo");
 }
 
 #[test]
-fn an_anchor_says_what_the_place_there_is() {
-    let desk = desk();
-    let folder = desk.path("in").canonicalize().unwrap();
-    let folder = folder.to_str().unwrap();
-    let outcome = desk.sh(&format!(
-        "$titan map -n0 -i {folder}/./one.txt -o {folder}/../back/./x/y -s 'cat one.txt > x/y; ls' ::: 1"
+fn dot_anchor_sets_path_in_task_dir() {
+    let env = env_with_input_files();
+    let input_dir = env.path("in").canonicalize().unwrap();
+    let input_dir = input_dir.to_str().unwrap();
+    let output = env.run_sh(&format!(
+        "$titan map -n0 -i {input_dir}/./one.txt -o {input_dir}/../back/./x/y -s 'cat one.txt > x/y; ls' ::: 1"
     ));
-    assert_eq!(outcome.expect(0).text(), "one.txt\nx\n");
-    assert_eq!(desk.text("back/x/y"), "one");
-    let refused = desk.sh("$titan map -i {} cat ::: /etc/hosts").expect(1);
-    refused.says("'/etc/hosts' is outside the current directory: insert '/./'");
+    assert_eq!(output.assert_exit_code(0).stdout_text(), "one.txt\nx\n");
+    assert_eq!(env.read_text("back/x/y"), "one");
+    let output = env.run_sh("$titan map -i {} cat ::: /etc/hosts").assert_exit_code(1);
+    output.assert_stderr_contains("'/etc/hosts' is outside the current directory: insert '/./'");
 }
 
 #[test]
-fn all_tasks_are_given_what_is_named_as_base() {
-    let desk = desk();
-    desk.sh("printf '#!/bin/sh\\ncat lib/x\\n' > run.sh; chmod +x run.sh; mkdir lib; echo lib > lib/x").expect(0);
-    let outcome = desk.sh("$titan map -n0 --base ./run.sh --base lib ./run.sh ::: 1 2");
-    assert_eq!(outcome.expect(0).text(), "lib\nlib\n");
+fn every_task_receives_base_files() {
+    let env = env_with_input_files();
+    env.run_sh("printf '#!/bin/sh\\ncat lib/x\\n' > run.sh; chmod +x run.sh; mkdir lib; echo lib > lib/x")
+        .assert_exit_code(0);
+    let output = env.run_sh("$titan map -n0 --base ./run.sh --base lib ./run.sh ::: 1 2");
+    assert_eq!(output.assert_exit_code(0).stdout_text(), "lib\nlib\n");
 }
 
 #[test]
-fn what_is_missing_fails_its_task_alone() {
-    let desk = desk();
-    let outcome = desk.sh("$titan map -k -i {} cat ::: in/one.txt no in/two.txt").expect(1);
-    assert_eq!(outcome.text(), "onetwo");
-    outcome.says("task 2 on localhost: input 'no' does not exist on the local machine");
-    let outcome = desk.sh("$titan map -k -o {}.out -s 'test {} = b || echo {} > {}.out' ::: a b c").expect(1);
-    outcome.says("the task did not create output b.out");
-    assert_eq!(desk.text("a.out") + &desk.text("c.out"), "a\nc\n");
+fn missing_input_or_output_fails_only_its_task() {
+    let env = env_with_input_files();
+    let output = env.run_sh("$titan map -k -i {} cat ::: in/one.txt no in/two.txt").assert_exit_code(1);
+    assert_eq!(output.stdout_text(), "onetwo");
+    output.assert_stderr_contains("task 2 on localhost: input 'no' does not exist on the local machine");
+    let output =
+        env.run_sh("$titan map -k -o {}.out -s 'test {} = b || echo {} > {}.out' ::: a b c").assert_exit_code(1);
+    output.assert_stderr_contains("the task did not create output b.out");
+    assert_eq!(env.read_text("a.out") + &env.read_text("c.out"), "a\nc\n");
 }
 
 #[test]
-fn a_failed_task_changes_nothing_here() {
-    let desk = desk();
-    desk.write("out", "before");
-    desk.sh("$titan map -n0 -o out -s 'echo new > out; exit 3' ::: 1").expect(1);
-    assert_eq!(desk.text("out"), "before");
-    desk.sh("$titan map -n0 -o out -s 'echo new > out' ::: 1").expect(0);
-    assert_eq!(desk.text("out"), "new\n");
-    assert_eq!(desk.sh("ls -A").expect(0).text(), "in\nout\n");
+fn failed_task_leaves_local_files_unchanged() {
+    let env = env_with_input_files();
+    env.write("out", "before");
+    env.run_sh("$titan map -n0 -o out -s 'echo new > out; exit 3' ::: 1").assert_exit_code(1);
+    assert_eq!(env.read_text("out"), "before");
+    env.run_sh("$titan map -n0 -o out -s 'echo new > out' ::: 1").assert_exit_code(0);
+    assert_eq!(env.read_text("out"), "new\n");
+    assert_eq!(env.run_sh("ls -A").assert_exit_code(0).stdout_text(), "in\nout\n");
 }
 
 #[test]
-fn two_tasks_cannot_commit_one_path_but_both_may_print() {
-    let desk = Desk::new();
-    let outcome = desk.sh("$titan map -k -j1 -o same -s 'echo {}; echo {} > same' ::: a b").expect(1);
-    outcome.says("output same was already written by task 1");
-    assert_eq!((outcome.text(), desk.text("same")), ("a\nb\n".to_owned(), "a\n".to_owned()));
+fn duplicate_output_path_fails_second_task_but_keeps_stdout() {
+    let env = TestEnv::new();
+    let output = env.run_sh("$titan map -k -j1 -o same -s 'echo {}; echo {} > same' ::: a b").assert_exit_code(1);
+    output.assert_stderr_contains("output same was already written by task 1");
+    assert_eq!((output.stdout_text(), env.read_text("same")), ("a\nb\n".to_owned(), "a\n".to_owned()));
 }
 
 #[test]
-fn outputs_that_lead_out_of_the_folder_are_refused() {
-    let desk = Desk::new();
-    let outcome = desk.sh("$titan map -n0 -o out -s 'ln -s /etc/passwd out' ::: 1").expect(1);
-    outcome.says("skipped output out: it is a symlink to /etc/passwd, outside the task directory");
-    let outcome = desk.sh("$titan map -n0 -o l/passwd -s 'rmdir l; ln -s /etc l' ::: 1").expect(1);
-    outcome.says("the directory is a symlink that points outside the task directory");
-    assert_eq!(desk.sh("ls -A").expect(0).text(), "");
+fn output_symlinks_escaping_task_dir_are_rejected() {
+    let env = TestEnv::new();
+    let output = env.run_sh("$titan map -n0 -o out -s 'ln -s /etc/passwd out' ::: 1").assert_exit_code(1);
+    output.assert_stderr_contains("skipped output out: it is a symlink to /etc/passwd, outside the task directory");
+    let output = env.run_sh("$titan map -n0 -o l/passwd -s 'rmdir l; ln -s /etc l' ::: 1").assert_exit_code(1);
+    output.assert_stderr_contains("the directory is a symlink that points outside the task directory");
+    assert_eq!(env.run_sh("ls -A").assert_exit_code(0).stdout_text(), "");
 }
 
 #[test]
-fn what_a_task_does_to_its_input_doesnt_reach_the_original() {
-    let desk = desk();
-    desk.sh("$titan map -i {} -s 'echo more >> {}; chmod 000 {}' ::: in/one.txt").expect(0);
-    assert_eq!(desk.text("in/one.txt"), "one");
-    assert_ne!(fs::metadata(desk.path("in/one.txt")).unwrap().permissions().mode() & 0o777, 0);
+fn modifying_input_does_not_affect_original() {
+    let env = env_with_input_files();
+    env.run_sh("$titan map -i {} -s 'echo more >> {}; chmod 000 {}' ::: in/one.txt").assert_exit_code(0);
+    assert_eq!(env.read_text("in/one.txt"), "one");
+    assert_ne!(fs::metadata(env.path("in/one.txt")).unwrap().permissions().mode() & 0o777, 0);
 }
 
 #[test]
-fn a_folder_with_a_link_out_of_it_is_refused() {
-    let desk = desk();
-    symlink("../../secret", desk.path("in/out")).unwrap();
-    let outcome = desk.sh("$titan map -n0 -i in ls ::: 1").expect(1);
-    outcome.says("input 'in/out' is a symlink to '../../secret', which is outside the uploaded files");
+fn input_dir_with_escaping_symlink_is_rejected() {
+    let env = env_with_input_files();
+    symlink("../../secret", env.path("in/out")).unwrap();
+    let output = env.run_sh("$titan map -n0 -i in ls ::: 1").assert_exit_code(1);
+    output.assert_stderr_contains("input 'in/out' is a symlink to '../../secret', which is outside the uploaded files");
 }
 
 #[test]
-fn a_task_may_be_its_own_reader_from_a_given_file() {
-    let desk = desk();
-    assert_eq!(desk.sh("$titan map -n0 -i in/one.txt --stdin in/one.txt cat ::: 1").expect(0).text(), "one");
+fn stdin_can_be_read_from_input_file() {
+    let env = env_with_input_files();
+    assert_eq!(
+        env.run_sh("$titan map -n0 -i in/one.txt --stdin in/one.txt cat ::: 1").assert_exit_code(0).stdout_text(),
+        "one"
+    );
 }
 
 #[test]
-fn a_folder_of_ones_own_and_files_dont_go_together() {
-    let desk = desk();
-    let outcome = desk.sh("$titan map --workdir . -i {} cat ::: in/one.txt").expect(2);
-    outcome.says("cannot be used with -i, -o, --base, --sync or --checkpoint, because those options run tasks in scratch directories");
-    assert_eq!(desk.sh("$titan map -n0 --wd ... -s 'ls -A | wc -l' ::: 1").expect(0).text().trim_start(), "0\n");
+fn workdir_conflicts_with_file_options() {
+    let env = env_with_input_files();
+    let output = env.run_sh("$titan map --workdir . -i {} cat ::: in/one.txt").assert_exit_code(2);
+    output.assert_stderr_contains("cannot be used with -i, -o, --base, --sync or --checkpoint, because those options run tasks in scratch directories");
+    assert_eq!(
+        env.run_sh("$titan map -n0 --wd ... -s 'ls -A | wc -l' ::: 1").assert_exit_code(0).stdout_text().trim_start(),
+        "0\n"
+    );
 }
 
 #[test]
-fn ten_thousand_files_are_given_and_given_back() {
-    let desk = Desk::new();
-    desk.sh("mkdir many; cd many; seq -f f%g 10000 | xargs touch").expect(0);
-    desk.sh("$titan map -n0 -i many -o back -s 'cp -r many back' ::: 1").expect(0);
-    assert_eq!(desk.sh("ls back | wc -l").expect(0).text().trim_start(), "10000\n");
+fn ten_thousand_files_round_trip() {
+    let env = TestEnv::new();
+    env.run_sh("mkdir many; cd many; seq -f f%g 10000 | xargs touch").assert_exit_code(0);
+    env.run_sh("$titan map -n0 -i many -o back -s 'cp -r many back' ::: 1").assert_exit_code(0);
+    assert_eq!(env.run_sh("ls back | wc -l").assert_exit_code(0).stdout_text().trim_start(), "10000\n");
 }
 
 #[test]
-fn an_output_that_has_no_place_here_is_kept_and_the_rest_goes_on() {
-    let desk = Desk::new();
-    desk.write("full/inside", "x");
-    let outcome = desk.sh("$titan map -j1 -o {} -s 'echo new > {}' ::: full other").expect(4);
-    outcome.says("cannot write output full: a directory with that name already exists");
-    assert_eq!((desk.text("other"), desk.text("full/inside")), ("new\n".to_owned(), "x".to_owned()));
-    assert_eq!(desk.sh("ls -A").expect(0).text(), "full\nother\n");
+fn occupied_output_path_does_not_block_other_tasks() {
+    let env = TestEnv::new();
+    env.write("full/inside", "x");
+    let output = env.run_sh("$titan map -j1 -o {} -s 'echo new > {}' ::: full other").assert_exit_code(4);
+    output.assert_stderr_contains("cannot write output full: a directory with that name already exists");
+    assert_eq!((env.read_text("other"), env.read_text("full/inside")), ("new\n".to_owned(), "x".to_owned()));
+    assert_eq!(env.run_sh("ls -A").assert_exit_code(0).stdout_text(), "full\nother\n");
 }
 
 #[test]
-fn a_full_disk_here_takes_what_fits() {
-    let desk = Desk::new();
+fn full_local_disk_receives_outputs_that_fit() {
+    let env = TestEnv::new();
     let script = "cd small; $titan map -j1 -o {}.out -s 'head -c {}00000 /dev/zero > {}.out' ::: 7 8 1; code=$?
         ls -A; exit $code";
-    let Some(outcome) = desk.sh_with_small_disk("small", 1 << 20, script) else { return };
-    let outcome = outcome.expect(4);
-    outcome.says("cannot write output 8.out: No space left");
-    assert_eq!(outcome.text(), "1.out\n7.out\n");
+    let Some(output) = env.run_sh_with_small_disk("small", 1 << 20, script) else { return };
+    let output = output.assert_exit_code(4);
+    output.assert_stderr_contains("cannot write output 8.out: No space left");
+    assert_eq!(output.stdout_text(), "1.out\n7.out\n");
 }
 
 #[test]
-fn what_cannot_get_its_place_as_a_whole_replaces_nothing_and_leaves_no_folder() {
-    let desk = Desk::new();
-    desk.write("a", "old\n");
-    desk.write("d", "old\n");
-    let outcome =
-        desk.sh("$titan map -n0 -o a -o n/m/f -o d -s 'echo new > a; echo x > n/m/f; mkdir d' ::: 1").expect(4);
-    outcome.says("cannot write output d: a file or symlink with that name already exists");
-    assert_eq!((desk.text("a"), desk.text("d")), ("old\n".to_owned(), "old\n".to_owned()));
-    assert_eq!(desk.sh("ls -A").expect(0).text(), "a\nd\n");
+fn task_outputs_are_committed_all_or_nothing() {
+    let env = TestEnv::new();
+    env.write("a", "old\n");
+    env.write("d", "old\n");
+    let output = env
+        .run_sh("$titan map -n0 -o a -o n/m/f -o d -s 'echo new > a; echo x > n/m/f; mkdir d' ::: 1")
+        .assert_exit_code(4);
+    output.assert_stderr_contains("cannot write output d: a file or symlink with that name already exists");
+    assert_eq!((env.read_text("a"), env.read_text("d")), ("old\n".to_owned(), "old\n".to_owned()));
+    assert_eq!(env.run_sh("ls -A").assert_exit_code(0).stdout_text(), "a\nd\n");
 }
 
 /// A symlinked directory gives one file two paths, as a case-insensitive file system does.
 #[test]
 #[cfg(target_os = "linux")] // Needs a case-sensitive file system.
-fn outputs_whose_paths_differ_only_in_spelling_do_not_replace_each_other() {
-    let desk = Desk::new();
-    let outcome =
-        desk.sh("mkdir out && ln -s out OUT && $titan map -j1 -o {}/f -s 'mkdir -p {}; echo {} > {}/f' ::: out OUT");
-    assert!(format!("{outcome:?}").contains("was already written by task 1"), "{outcome:?}");
-    assert_eq!(desk.sh("cat out/* | LC_ALL=C sort").expect(0).text(), "OUT\nout\n");
+fn aliased_output_paths_do_not_overwrite_each_other() {
+    let env = TestEnv::new();
+    let output =
+        env.run_sh("mkdir out && ln -s out OUT && $titan map -j1 -o {}/f -s 'mkdir -p {}; echo {} > {}/f' ::: out OUT");
+    assert!(format!("{output:?}").contains("was already written by task 1"), "{output:?}");
+    assert_eq!(env.run_sh("cat out/* | LC_ALL=C sort").assert_exit_code(0).stdout_text(), "OUT\nout\n");
 
-    desk.sh("rm out/*; $titan map -o out/f -o OUT/f -s 'mkdir -p out OUT; echo a > out/f; echo b > OUT/f; : {}' ::: 1");
-    assert_eq!(desk.sh("cat out/* | sort").expect(0).text(), "a\nb\n");
+    env.run_sh(
+        "rm out/*; $titan map -o out/f -o OUT/f -s 'mkdir -p out OUT; echo a > out/f; echo b > OUT/f; : {}' ::: 1",
+    );
+    assert_eq!(env.run_sh("cat out/* | sort").assert_exit_code(0).stdout_text(), "a\nb\n");
 }

@@ -1,180 +1,190 @@
-//! `titan logs -f` and `titan status -f` keep following a batch while it passes between processes and hosts.
+//! Tests that `titan logs -f` and `titan status -f` keep following a batch while it moves between processes and hosts.
 
 use std::fs::{self, File};
 
 use rustix::process::Signal;
 use titan_manager::journal;
-use titan_tests::budget::Permit;
-use titan_tests::test_env::batches::{id, newest};
-use titan_tests::test_env::hosts::{attach, write_cluster};
-use titan_tests::test_env::{Desk, PATIENCE, Running};
+use titan_tests::budget::BudgetPermit;
+use titan_tests::test_env::batches::{latest_batch_dir, latest_batch_id};
+use titan_tests::test_env::shell_hosts::{spawn_viewer, write_shell_cluster};
+use titan_tests::test_env::{TestEnv, TestProcess, WAIT_TIMEOUT};
 use titan_tests::testbed::wait_until;
 
-/// Starts a batch of one task, which prints `one`, and `two` once it is unblocked.
-fn start_batch(desk: &Desk, options: &str) -> Running {
-    write_cluster(desk, &["alpha"], 1);
-    let started = desk.path("started");
-    let script = format!("echo {{}}; touch {}; {}; echo two", started.display(), desk.blocking_script());
-    let mut command = desk.titan(&format!("map {options} --cluster c.toml -s"));
-    let running = Running::start(command.args([&script, ":::", "one"]));
-    wait_until(PATIENCE, "the task runs", || started.exists());
-    running
+/// Starts a batch with a single task that prints `one`, blocks, and prints `two` once it is unblocked.
+fn start_batch(env: &TestEnv, options: &str) -> TestProcess {
+    write_shell_cluster(env, &["alpha"], 1);
+    let started_marker = env.path("started");
+    let script = format!("echo {{}}; touch {}; {}; echo two", started_marker.display(), env.blocking_script());
+    let mut command = env.titan_command(&format!("map {options} --cluster c.toml -s"));
+    let process = TestProcess::spawn(command.args([&script, ":::", "one"]));
+    wait_until(WAIT_TIMEOUT, "the task runs", || started_marker.exists());
+    process
 }
 
-struct Followers {
-    events: Running,
-    output: Running,
-    status: Running,
+/// Three processes that follow a batch's event log, the output of its first task, and its status.
+struct BatchFollowers {
+    events: TestProcess,
+    output: TestProcess,
+    status: TestProcess,
 }
 
-impl Followers {
-    /// Returns when the event log and the status have been printed once.
-    fn start(desk: &Desk) -> Self {
-        let id = id(desk);
+impl BatchFollowers {
+    /// Spawns the followers, and waits until the event log and status followers have printed something.
+    fn start(env: &TestEnv) -> Self {
+        let id = latest_batch_id(env);
         let [output, events, status] =
             [format!("logs -f {id} 1"), format!("logs -f --json {id}"), format!("status -f --json {id}")]
-                .map(|arguments| Running::start(&mut desk.titan(&arguments)));
-        wait_until(PATIENCE, "the followers print", || !events.stdout().is_empty() && !status.stdout().is_empty());
+                .map(|args| TestProcess::spawn(&mut env.titan_command(&args)));
+        wait_until(WAIT_TIMEOUT, "the followers print", || !events.stdout().is_empty() && !status.stdout().is_empty());
         Self { events, output, status }
     }
 
-    /// Lets the task finish, and checks that every follower has seen all of it exactly once.
-    fn finish(self, desk: &Desk) {
-        desk.unblock();
-        let events = self.events.wait().expect(0).json();
-        let count = |kind: &str| events.iter().filter(|event| event["event"] == kind).count();
-        assert_eq!((count("COMPLETED"), count("ENDED")), (1, 1), "{events:#?}");
+    /// Unblocks the task, and asserts that each follower sees the task finish, without gaps or duplicates.
+    fn finish(self, env: &TestEnv) {
+        env.unblock_tasks();
+        let events = self.events.wait().assert_exit_code(0).json_lines();
+        let count_events = |kind: &str| events.iter().filter(|event| event["event"] == kind).count();
+        assert_eq!((count_events("COMPLETED"), count_events("ENDED")), (1, 1), "{events:#?}");
         let mut states: Vec<_> =
-            self.status.wait().expect(0).json().iter().map(|status| status["state"].clone()).collect();
+            self.status.wait().assert_exit_code(0).json_lines().iter().map(|status| status["state"].clone()).collect();
         states.dedup();
         assert_eq!(states, ["RUNNING", "COMPLETED"]);
-        assert_eq!(self.output.wait().expect(0).text(), "one\ntwo\n");
-        desk.run("attach").expect(0);
-        desk.wait_until_tidy();
+        assert_eq!(self.output.wait().assert_exit_code(0).stdout_text(), "one\ntwo\n");
+        env.run_titan("attach").assert_exit_code(0);
+        env.wait_for_cleanup();
     }
 }
 
-fn is_locked(desk: &Desk) -> bool {
-    File::open(newest(desk).join("lock")).unwrap().try_lock_shared().is_err()
+fn is_batch_locked(env: &TestEnv) -> bool {
+    File::open(latest_batch_dir(env).join("lock")).unwrap().try_lock_shared().is_err()
 }
 
-fn interrupt(mut attached: Running, desk: &Desk) {
-    attached.signal(Signal::INT);
-    attached.wait().expect(130);
-    wait_until(PATIENCE, "attach has released the batch", || !is_locked(desk));
+fn interrupt_viewer(mut viewer: TestProcess, env: &TestEnv) {
+    viewer.send_signal(Signal::INT);
+    viewer.wait().assert_exit_code(130);
+    wait_until(WAIT_TIMEOUT, "attach has released the batch", || !is_batch_locked(env));
 }
 
 #[test]
 fn followers_continue_when_attach_exits() {
-    let _permit = Permit::acquire(2);
-    let desk = Desk::new();
-    start_batch(&desk, "--detach").wait().expect(0);
-    let attached = attach(&desk);
-    let followers = Followers::start(&desk);
-    interrupt(attached, &desk);
-    followers.finish(&desk);
+    let _permit = BudgetPermit::acquire(2);
+    let env = TestEnv::new();
+    start_batch(&env, "--detach").wait().assert_exit_code(0);
+    let viewer = spawn_viewer(&env);
+    let followers = BatchFollowers::start(&env);
+    interrupt_viewer(viewer, &env);
+    followers.finish(&env);
 }
 
 #[test]
-fn output_that_attach_has_downloaded_stays_readable_while_the_batch_runs() {
-    let _permit = Permit::acquire(2);
-    let desk = Desk::new();
-    write_cluster(&desk, &["alpha"], 1);
-    let script = format!("echo {{}}; test {{}} = one || {}", desk.blocking_script());
-    desk.sh(&format!("$titan map --detach --cluster c.toml -s '{script}' ::: one two")).expect(0);
-    let attached = attach(&desk);
-    wait_until(PATIENCE, "the first result is downloaded", || attached.stdout() == b"one\n");
-    interrupt(attached, &desk);
-    assert_eq!(desk.run(&format!("logs {} 1", id(&desk))).expect(0).text(), "one\n");
-    desk.unblock();
-    assert_eq!(desk.run("attach").expect(0).text(), "two\n");
-    desk.wait_until_tidy();
+fn downloaded_output_stays_readable_while_batch_runs() {
+    let _permit = BudgetPermit::acquire(2);
+    let env = TestEnv::new();
+    write_shell_cluster(&env, &["alpha"], 1);
+    let script = format!("echo {{}}; test {{}} = one || {}", env.blocking_script());
+    env.run_sh(&format!("$titan map --detach --cluster c.toml -s '{script}' ::: one two")).assert_exit_code(0);
+    let viewer = spawn_viewer(&env);
+    wait_until(WAIT_TIMEOUT, "the first result is downloaded", || viewer.stdout() == b"one\n");
+    interrupt_viewer(viewer, &env);
+    assert_eq!(env.run_titan(&format!("logs {} 1", latest_batch_id(&env))).assert_exit_code(0).stdout_text(), "one\n");
+    env.unblock_tasks();
+    assert_eq!(env.run_titan("attach").assert_exit_code(0).stdout_text(), "two\n");
+    env.wait_for_cleanup();
 }
 
 #[test]
 fn followers_continue_when_attach_starts() {
-    let _permit = Permit::acquire(2);
-    let desk = Desk::new();
-    start_batch(&desk, "--detach").wait().expect(0);
-    let followers = Followers::start(&desk);
-    let attached = attach(&desk);
-    followers.finish(&desk);
-    attached.wait().expect(0);
+    let _permit = BudgetPermit::acquire(2);
+    let env = TestEnv::new();
+    start_batch(&env, "--detach").wait().assert_exit_code(0);
+    let followers = BatchFollowers::start(&env);
+    let viewer = spawn_viewer(&env);
+    followers.finish(&env);
+    viewer.wait().assert_exit_code(0);
 }
 
 #[test]
-fn followers_continue_while_detach_takes_the_batch_over() {
-    let _permit = Permit::acquire(2);
-    let desk = Desk::new();
-    let manager = start_batch(&desk, "");
-    let followers = Followers::start(&desk);
-    desk.run("detach").expect(0);
-    manager.wait().expect(1);
-    followers.finish(&desk);
+fn followers_continue_across_detach() {
+    let _permit = BudgetPermit::acquire(2);
+    let env = TestEnv::new();
+    let manager = start_batch(&env, "");
+    let followers = BatchFollowers::start(&env);
+    env.run_titan("detach").assert_exit_code(0);
+    manager.wait().assert_exit_code(1);
+    followers.finish(&env);
 }
 
 #[test]
-fn status_does_not_warn_while_attach_removes_a_finished_batch_from_its_hosts() {
-    let _permit = Permit::acquire(1);
-    let desk = Desk::new();
-    start_batch(&desk, "--detach").wait().expect(0);
-    let hosts_file = newest(&desk).join("deputies.json");
-    let hosts = fs::read(&hosts_file).unwrap();
-    desk.unblock();
-    desk.run("attach").expect(0);
-    desk.wait_until_tidy();
-    // Deleting this file is the last step of attach.
-    let login = format!(r#""sh","-c","touch {}""#, desk.path("login").display());
-    let hosts = String::from_utf8(hosts).unwrap().replace(r#""sh""#, &login);
-    assert!(hosts.contains(&login));
-    fs::write(&hosts_file, hosts).unwrap();
-    assert_eq!(desk.run("status").expect(0).stderr, "");
-    assert!(!desk.path("login").exists(), "status contacted a host");
+fn status_does_not_warn_while_attach_cleans_up_hosts() {
+    let _permit = BudgetPermit::acquire(1);
+    let env = TestEnv::new();
+    start_batch(&env, "--detach").wait().assert_exit_code(0);
+    let hosts_file = latest_batch_dir(&env).join("deputies.json");
+    let hosts_json = fs::read(&hosts_file).unwrap();
+    env.unblock_tasks();
+    env.run_titan("attach").assert_exit_code(0);
+    env.wait_for_cleanup();
+    // Attach deletes the hosts file last, so restoring the file simulates an attach that has almost finished. The
+    // modified login command reveals any attempt to contact a host.
+    let login_command = format!(r#""sh","-c","touch {}""#, env.path("login").display());
+    let hosts_json = String::from_utf8(hosts_json).unwrap().replace(r#""sh""#, &login_command);
+    assert!(hosts_json.contains(&login_command));
+    fs::write(&hosts_file, hosts_json).unwrap();
+    assert_eq!(env.run_titan("status").assert_exit_code(0).stderr, "");
+    assert!(!env.path("login").exists(), "status contacted a host");
 }
 
 #[test]
-fn the_event_log_is_the_same_at_every_point_of_a_download() {
+fn event_log_is_consistent_throughout_download() {
     for options in ["", "-o {}"] {
-        let _permit = Permit::acquire(1);
-        let desk = Desk::new();
-        write_cluster(&desk, &["alpha"], 1);
-        desk.sh(&format!("$titan map --detach --cluster c.toml {options} -s 'echo {{}} | tee {{}}' ::: a b")).expect(0);
-        desk.run("status -f").expect(0);
-        let events = || {
-            let events = desk.run(&format!("logs --json {}", id(&desk))).expect(0).json();
-            let mut events: Vec<_> = events.iter().map(|it| format!("{} {}", it["event"], it["task"])).collect();
+        let _permit = BudgetPermit::acquire(1);
+        let env = TestEnv::new();
+        write_shell_cluster(&env, &["alpha"], 1);
+        env.run_sh(&format!("$titan map --detach --cluster c.toml {options} -s 'echo {{}} | tee {{}}' ::: a b"))
+            .assert_exit_code(0);
+        env.run_titan("status -f").assert_exit_code(0);
+        let read_events = || {
+            let events =
+                env.run_titan(&format!("logs --json {}", latest_batch_id(&env))).assert_exit_code(0).json_lines();
+            let mut events: Vec<_> =
+                events.iter().map(|event| format!("{} {}", event["event"], event["task"])).collect();
             events.sort();
             events
         };
-        let expected = events();
-        let batch = newest(&desk);
-        let journal_file = batch.join("journal");
-        let hosts_file = batch.join("deputies.json");
+        let expected_events = read_events();
+        let batch_dir = latest_batch_dir(&env);
+        let journal_file = batch_dir.join("journal");
+        let hosts_file = batch_dir.join("deputies.json");
         let count_entries = |journal: &[u8]| {
             let mut count = 0;
             let _ = journal::read(journal, |_, _| count += 1);
             count
         };
-        let mut entries = count_entries(&fs::read(&journal_file).unwrap());
+        let mut entry_count = count_entries(&fs::read(&journal_file).unwrap());
 
-        // The hosts keep a batch that another machine downloads.
-        let hosts = fs::read_to_string(&hosts_file).unwrap();
-        fs::write(&hosts_file, hosts.replace(r#""adopted":null"#, &format!(r#""adopted":"{}""#, id(&desk)))).unwrap();
-        desk.run("attach").expect(0);
-        assert_eq!(events(), expected);
-        fs::write(&hosts_file, hosts).unwrap();
+        // Mark the batch as adopted from another machine, so that the hosts keep their copy after the download.
+        let hosts_json = fs::read_to_string(&hosts_file).unwrap();
+        fs::write(
+            &hosts_file,
+            hosts_json.replace(r#""adopted":null"#, &format!(r#""adopted":"{}""#, latest_batch_id(&env))),
+        )
+        .unwrap();
+        env.run_titan("attach").assert_exit_code(0);
+        assert_eq!(read_events(), expected_events);
+        fs::write(&hosts_file, hosts_json).unwrap();
 
+        // Simulate each stage of a partial download by truncating the journal after each entry.
         let journal = fs::read(&journal_file).unwrap();
-        let mut wrong = Vec::new();
-        for written in (0..=journal.len()).map(|length| &journal[..length]) {
-            if count_entries(written) > entries {
-                entries = count_entries(written);
-                fs::write(&journal_file, written).unwrap();
-                wrong.extend(Some((entries, events())).filter(|(_, events)| *events != expected));
+        let mut mismatches = Vec::new();
+        for prefix in (0..=journal.len()).map(|length| &journal[..length]) {
+            if count_entries(prefix) > entry_count {
+                entry_count = count_entries(prefix);
+                fs::write(&journal_file, prefix).unwrap();
+                mismatches.extend(Some((entry_count, read_events())).filter(|(_, events)| *events != expected_events));
             }
         }
-        desk.run("attach").expect(0);
-        assert_eq!(wrong, [], "{options}: expected {expected:?}");
-        desk.wait_until_tidy();
+        env.run_titan("attach").assert_exit_code(0);
+        assert_eq!(mismatches, [], "{options}: expected {expected_events:?}");
+        env.wait_for_cleanup();
     }
 }

@@ -1,34 +1,38 @@
-//! The one-liners of docs/guides/gnu-parallel.md, each run as it stands there, with GNU parallel beside titan where both must
-//! print the same.
+//! Runs the examples in `docs/guides/gnu-parallel.md` verbatim, and compares titan's output with that of GNU parallel.
 
 use std::collections::BTreeMap;
 
-use titan_tests::test_env::{Desk, Outcome, Running};
+use titan_tests::test_env::{ProcessOutput, TestEnv, TestProcess};
 
-/// Fewest blocks that are expected. Fewer would mean that the document isn't read.
-const LEAST_BLOCKS: usize = 40;
+/// Lower bound on the number of examples. A lower count means that the guide was not parsed correctly.
+const MIN_EXAMPLE_COUNT: usize = 40;
 
-/// One example: the word after `sh` in its fence, and its lines. Blank lines separate the examples within a fence.
-struct Block {
-    kind: String,
-    lines: Vec<String>,
+/// One example from the guide. Blank lines separate the examples within a code block.
+struct GuideExample {
+    /// The word after `sh` in the code fence, which selects how the output is compared with that of GNU parallel:
+    /// `same` (exactly), `lines` (ignoring line order) or `titan` (no comparison).
+    tag: String,
+    commands: Vec<String>,
 }
 
-fn blocks() -> Vec<Block> {
-    let text = include_str!("../../docs/guides/gnu-parallel.md");
-    let mut blocks = Vec::new();
-    for part in text.split("```sh ").skip(1) {
-        let (kind, body) = part.split("```").next().unwrap().split_once('\n').unwrap();
-        for example in body.split("\n\n") {
-            blocks.push(Block { kind: kind.to_owned(), lines: example.lines().map(str::to_owned).collect() });
+fn parse_examples() -> Vec<GuideExample> {
+    let guide = include_str!("../../docs/guides/gnu-parallel.md");
+    let mut examples = Vec::new();
+    for fence in guide.split("```sh ").skip(1) {
+        let (tag, body) = fence.split("```").next().unwrap().split_once('\n').unwrap();
+        for example_text in body.split("\n\n") {
+            examples.push(GuideExample {
+                tag: tag.to_owned(),
+                commands: example_text.lines().map(str::to_owned).collect(),
+            });
         }
     }
-    blocks
+    examples
 }
 
-fn desk() -> Desk {
-    let desk = Desk::new();
-    for (name, text) in [
+fn env_with_input_files() -> TestEnv {
+    let env = TestEnv::new();
+    for (name, contents) in [
         ("one.txt", "one\n"),
         ("two.txt", "two\ntwo\n"),
         ("a b.txt", "x\ny\n"),
@@ -37,67 +41,70 @@ fn desk() -> Desk {
         ("table.csv", "name,size\nsmall,1\nlarge,9\n"),
         ("table.txt", "a 1\nb 2\n"),
     ] {
-        desk.write(name, text);
+        env.write(name, contents);
     }
-    desk
+    env
 }
 
-fn run(line: &str) -> Outcome {
-    let desk = desk();
-    let bin = desk.path("../bin");
-    std::fs::create_dir_all(&bin).unwrap();
-    let _ = std::os::unix::fs::symlink(titan_tests::program::titan(), bin.join("titan"));
-    let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap());
-    let mut command = desk.command("/bin/bash");
-    command.args(["-c", line]).env("PATH", path);
-    let home = desk.home().join(".parallel");
-    std::fs::create_dir_all(&home).unwrap();
-    std::fs::write(home.join("will-cite"), "").unwrap();
-    command.env("PARALLEL_HOME", home);
+/// Runs an example in bash, with `titan` on `PATH` and the citation notice of GNU parallel disabled.
+fn run_example(script: &str) -> ProcessOutput {
+    let env = env_with_input_files();
+    let bin_dir = env.path("../bin");
+    std::fs::create_dir_all(&bin_dir).unwrap();
+    let _ = std::os::unix::fs::symlink(titan_tests::program::titan_path(), bin_dir.join("titan"));
+    let search_path = format!("{}:{}", bin_dir.display(), std::env::var("PATH").unwrap());
+    let mut command = env.command("/bin/bash");
+    command.args(["-c", script]).env("PATH", search_path);
+    let parallel_home = env.home().join(".parallel");
+    std::fs::create_dir_all(&parallel_home).unwrap();
+    std::fs::write(parallel_home.join("will-cite"), "").unwrap();
+    command.env("PARALLEL_HOME", parallel_home);
     command.stdin(std::process::Stdio::null());
-    Running::start(&mut command).wait()
+    TestProcess::spawn(&mut command).wait()
 }
 
-fn sorted(text: &str) -> Vec<String> {
+fn sorted_lines(text: &str) -> Vec<String> {
     let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
     lines.sort();
     lines
 }
 
 #[test]
-fn there_are_as_many_one_liners_as_were_promised() {
-    let mut kinds: BTreeMap<String, usize> = BTreeMap::new();
-    blocks().into_iter().for_each(|block| *kinds.entry(block.kind).or_default() += 1);
-    assert!(kinds.values().sum::<usize>() >= LEAST_BLOCKS, "{kinds:?}");
-    assert!(kinds.keys().all(|kind| ["same", "lines", "titan"].contains(&kind.as_str())), "{kinds:?}");
+fn guide_has_enough_examples_and_only_known_tags() {
+    let mut counts_by_tag: BTreeMap<String, usize> = BTreeMap::new();
+    parse_examples().into_iter().for_each(|example| *counts_by_tag.entry(example.tag).or_default() += 1);
+    assert!(counts_by_tag.values().sum::<usize>() >= MIN_EXAMPLE_COUNT, "{counts_by_tag:?}");
+    assert!(counts_by_tag.keys().all(|tag| ["same", "lines", "titan"].contains(&tag.as_str())), "{counts_by_tag:?}");
 }
 
 #[test]
-fn every_titan_line_does_something() {
-    for block in blocks() {
-        let line = block.lines.last().unwrap();
-        assert!(line.contains("titan map"), "{line}");
-        let outcome = run(line).expect(0);
-        assert!(!outcome.stdout.is_empty() || block.kind == "titan", "{line} prints nothing; {}", outcome.stderr);
+fn every_titan_example_succeeds() {
+    for example in parse_examples() {
+        let command = example.commands.last().unwrap();
+        assert!(command.contains("titan map"), "{command}");
+        let output = run_example(command).assert_exit_code(0);
+        assert!(!output.stdout.is_empty() || example.tag == "titan", "{command} printed nothing; {}", output.stderr);
     }
 }
 
 #[test]
-fn both_print_the_same() {
+fn titan_output_matches_gnu_parallel() {
     if !titan_prerequisites::has_programs(&["parallel"]) {
         return;
     }
-    for block in blocks().into_iter().filter(|block| block.kind != "titan") {
-        let [theirs, ours] = &block.lines[..] else { panic!("a block of two lines: {:?}", block.lines) };
-        let expected = run(theirs);
-        let found = run(ours);
-        let expected = expected.text();
-        let found = found.text();
-        assert!(!expected.is_empty(), "nothing to compare: {theirs}");
-        if block.kind == "same" {
-            assert_eq!(found, expected, "\n{theirs}\n{ours}");
+    for example in parse_examples().into_iter().filter(|example| example.tag != "titan") {
+        let [parallel_command, titan_command] = &example.commands[..] else {
+            panic!("expected two commands: {:?}", example.commands)
+        };
+        let expected = run_example(parallel_command);
+        let actual = run_example(titan_command);
+        let expected = expected.stdout_text();
+        let actual = actual.stdout_text();
+        assert!(!expected.is_empty(), "GNU parallel printed nothing: {parallel_command}");
+        if example.tag == "same" {
+            assert_eq!(actual, expected, "\n{parallel_command}\n{titan_command}");
         } else {
-            assert_eq!(sorted(&found), sorted(&expected), "\n{theirs}\n{ours}");
+            assert_eq!(sorted_lines(&actual), sorted_lines(&expected), "\n{parallel_command}\n{titan_command}");
         }
     }
 }

@@ -1,83 +1,116 @@
-//! `--gpus` and `titan hosts`, against a script that prints what `nvidia-smi` does.
+//! Tests GPU allocation (`--gpus`) and GPU reporting (`titan hosts`) against a fake `nvidia-smi`.
 
 use std::fs;
 
 use titan_tests::project_fixtures::NVIDIA_SMI;
-use titan_tests::test_env::hosts::wait_for_status;
-use titan_tests::test_env::{Desk, Running};
+use titan_tests::test_env::shell_hosts::wait_for_status;
+use titan_tests::test_env::{TestEnv, TestProcess};
 
-const WITH_GPUS: &str = "PATH=$PWD/bin:$PATH";
+/// Shell assignment that puts the fake `nvidia-smi` on `PATH`.
+const FAKE_GPU_PATH: &str = "PATH=$PWD/bin:$PATH";
 
-fn desk(host_keys: &str) -> Desk {
-    let desk = Desk::new();
-    desk.write("bin/nvidia-smi", NVIDIA_SMI);
-    desk.sh("chmod +x bin/nvidia-smi").expect(0);
-    desk.write("c.toml", format!("[[host]]\nname = 'alpha'\ncommand = ['sh']\nslots = 4\n{host_keys}"));
-    desk
+/// Barrier size for [`assigned_devices`] that forces all four tasks to run concurrently.
+const FULL_BARRIER: usize = 4;
+/// Barrier size for [`assigned_devices`] that lets each task finish without waiting for the others.
+const NO_BARRIER: usize = 1;
+
+/// Creates an environment with a fake `nvidia-smi` and one host. `host_settings` is appended to the host's TOML table.
+fn gpu_env(host_settings: &str) -> TestEnv {
+    let env = TestEnv::new();
+    env.write("bin/nvidia-smi", NVIDIA_SMI);
+    env.run_sh("chmod +x bin/nvidia-smi").assert_exit_code(0);
+    env.write("c.toml", format!("[[host]]\nname = 'alpha'\ncommand = ['sh']\nslots = 4\n{host_settings}"));
+    env
 }
 
-/// Returns the devices of four tasks, sorted. They wait until `together` of them have started.
-fn devices(desk: &Desk, variables: &str, options: &str, together: usize) -> String {
-    let started = desk.path("started");
-    let wait = format!("echo >> {0}; until test $(wc -l < {0}) -ge {together}; do sleep 0.05; done", started.display());
-    let _ = fs::remove_file(started);
-    let map = format!("$titan map --cluster c.toml {options} -n0 -s '{wait}; echo $CUDA_VISIBLE_DEVICES' ::: 1 2 3 4");
-    desk.sh(&format!("{WITH_GPUS} {variables} {map} | sort | xargs")).expect(0).text().trim().to_owned()
+/// Runs four tasks and returns their `CUDA_VISIBLE_DEVICES` values, sorted and separated by spaces.
+///
+/// Each task blocks until `barrier_size` tasks have started.
+fn assigned_devices(env: &TestEnv, env_vars: &str, options: &str, barrier_size: usize) -> String {
+    let start_log = env.path("started");
+    let barrier_script =
+        format!("echo >> {0}; until test $(wc -l < {0}) -ge {barrier_size}; do sleep 0.05; done", start_log.display());
+    let _ = fs::remove_file(start_log);
+    let map_command = format!(
+        "$titan map --cluster c.toml {options} -n0 -s '{barrier_script}; echo $CUDA_VISIBLE_DEVICES' ::: 1 2 3 4"
+    );
+    env.run_sh(&format!("{FAKE_GPU_PATH} {env_vars} {map_command} | sort | xargs"))
+        .assert_exit_code(0)
+        .stdout_text()
+        .trim()
+        .to_owned()
 }
 
 #[test]
-fn hosts_shows_the_devices() {
-    let desk = desk("");
-    fs::write(desk.home().join("gpu-processes"), "GPU-bbbb, 1, /usr/bin/blender\n").unwrap();
-    let table = desk.sh(&format!("{WITH_GPUS} $titan hosts --cluster c.toml")).expect(0).text();
+fn hosts_command_lists_gpus() {
+    let env = gpu_env("");
+    fs::write(env.home().join("gpu-processes"), "GPU-bbbb, 1, /usr/bin/blender\n").unwrap();
+    let table = env.run_sh(&format!("{FAKE_GPU_PATH} $titan hosts --cluster c.toml")).assert_exit_code(0).stdout_text();
     assert!(table.contains("GPUS") && table.contains("2 x NVIDIA RTX A5000 (24.0 GiB), 1 in use"), "{table}");
-    let object = desk.sh(&format!("{WITH_GPUS} $titan hosts --cluster c.toml --json")).expect(0).one_object();
-    assert_eq!(object["hosts"][0]["gpus"][1]["in_use"], true);
-    assert!(!desk.run("hosts --cluster c.toml").expect(0).text().contains("GPUS"));
+    let report = env
+        .run_sh(&format!("{FAKE_GPU_PATH} $titan hosts --cluster c.toml --json"))
+        .assert_exit_code(0)
+        .single_json_object();
+    assert_eq!(report["hosts"][0]["gpus"][1]["in_use"], true);
+    assert!(!env.run_titan("hosts --cluster c.toml").assert_exit_code(0).stdout_text().contains("GPUS"));
 }
 
 #[test]
-fn tasks_get_whole_devices_or_share_them() {
-    let desk = desk("");
-    assert_eq!(devices(&desk, "", "--gpus 0.5", 4), "0 0 1 1");
-    assert_eq!(devices(&desk, "", "--gpus 2", 1), "0,1 0,1 0,1 0,1");
-    desk.sh(&format!("{WITH_GPUS} $titan map --cluster c.toml --gpus 3 echo ::: 1")).expect(1).says("3 GPUs");
-    desk.run("map --cluster c.toml --gpus 1 echo ::: 1").expect(1).says("1 GPU");
-    desk.run("map --gpus 1.5 echo ::: 1").expect(2).says("a whole number of GPUs");
+fn tasks_get_exclusive_or_shared_gpus() {
+    let env = gpu_env("");
+    assert_eq!(assigned_devices(&env, "", "--gpus 0.5", FULL_BARRIER), "0 0 1 1");
+    assert_eq!(assigned_devices(&env, "", "--gpus 2", NO_BARRIER), "0,1 0,1 0,1 0,1");
+    env.run_sh(&format!("{FAKE_GPU_PATH} $titan map --cluster c.toml --gpus 3 echo ::: 1"))
+        .assert_exit_code(1)
+        .assert_stderr_contains("3 GPUs");
+    env.run_titan("map --cluster c.toml --gpus 1 echo ::: 1").assert_exit_code(1).assert_stderr_contains("1 GPU");
+    env.run_titan("map --gpus 1.5 echo ::: 1").assert_exit_code(2).assert_stderr_contains("a whole number of GPUs");
 }
 
 #[test]
-fn no_device_outside_the_inherited_or_configured_list_is_handed_out() {
-    assert_eq!(devices(&desk("gpus = [1]"), "", "--gpus 1", 1), "1 1 1 1");
-    assert_eq!(devices(&desk(""), "CUDA_VISIBLE_DEVICES=GPU-bb", "--gpus 1", 1), "GPU-bb GPU-bb GPU-bb GPU-bb");
-    assert_eq!(devices(&desk("resources = { gpu = 2 }"), "CUDA_VISIBLE_DEVICES=1", "--resource gpu=1", 1), "1 1 1 1");
+fn only_configured_or_inherited_gpus_are_assigned() {
+    assert_eq!(assigned_devices(&gpu_env("gpus = [1]"), "", "--gpus 1", NO_BARRIER), "1 1 1 1");
+    assert_eq!(
+        assigned_devices(&gpu_env(""), "CUDA_VISIBLE_DEVICES=GPU-bb", "--gpus 1", NO_BARRIER),
+        "GPU-bb GPU-bb GPU-bb GPU-bb"
+    );
+    assert_eq!(
+        assigned_devices(&gpu_env("resources = { gpu = 2 }"), "CUDA_VISIBLE_DEVICES=1", "--resource gpu=1", NO_BARRIER),
+        "1 1 1 1"
+    );
 }
 
 #[test]
-fn tasks_wait_for_a_device_that_another_job_occupies_and_say_why() {
-    let desk = desk("");
-    let processes = desk.home().join("gpu-processes");
-    fs::write(&processes, "GPU-aaaa, 1, /usr/bin/blender\n").unwrap();
-    assert_eq!(devices(&desk, "", "--gpus 1", 1), "1 1 1 1");
+fn task_waits_for_busy_gpu_and_reports_reason() {
+    let env = gpu_env("");
+    let gpu_processes_file = env.home().join("gpu-processes");
+    fs::write(&gpu_processes_file, "GPU-aaaa, 1, /usr/bin/blender\n").unwrap();
+    assert_eq!(assigned_devices(&env, "", "--gpus 1", NO_BARRIER), "1 1 1 1");
 
-    let line = format!("{WITH_GPUS} $titan map --cluster c.toml --gpus 1 --env CUDA_VISIBLE_DEVICES=0 true ::: 1");
-    let mut running = Running::start(&mut desk.line(&line));
-    running.wait_for("a task is waiting for a free GPU: GPU 0 is used by blender");
-    fs::write(&processes, "").unwrap();
-    running.wait().expect(0);
+    let script =
+        format!("{FAKE_GPU_PATH} $titan map --cluster c.toml --gpus 1 --env CUDA_VISIBLE_DEVICES=0 true ::: 1");
+    let mut process = TestProcess::spawn(&mut env.sh_command(&script));
+    process.wait_for_stderr("a task is waiting for a free GPU: GPU 0 is used by blender");
+    fs::write(&gpu_processes_file, "").unwrap();
+    process.wait().assert_exit_code(0);
 
-    fs::write(&processes, "GPU-aaaa, 1, /usr/bin/blender\nGPU-bbbb, 1, python\n").unwrap();
-    let line = format!("{WITH_GPUS} $titan map --cluster c.toml --gpus 1 printenv ::: CUDA_VISIBLE_DEVICES");
-    let mut running = Running::start(&mut desk.line(&line));
-    running.wait_for(
+    fs::write(&gpu_processes_file, "GPU-aaaa, 1, /usr/bin/blender\nGPU-bbbb, 1, python\n").unwrap();
+    let script = format!("{FAKE_GPU_PATH} $titan map --cluster c.toml --gpus 1 printenv ::: CUDA_VISIBLE_DEVICES");
+    let mut process = TestProcess::spawn(&mut env.sh_command(&script));
+    process.wait_for_stderr(
         "waiting for a free GPU: on alpha, GPU 0 is used by blender (pid 1), GPU 1 is used by python (pid 1)",
     );
-    wait_for_status(&desk, "the status says why", |status| status.to_string().contains("used by blender"));
-    fs::write(&processes, "GPU-bbbb, 1, python\n").unwrap();
-    assert_eq!(running.wait().expect(0).text(), "0\n");
+    wait_for_status(&env, "the status names the process that uses the GPU", |status| {
+        status.to_string().contains("used by blender")
+    });
+    fs::write(&gpu_processes_file, "GPU-bbbb, 1, python\n").unwrap();
+    assert_eq!(process.wait().assert_exit_code(0).stdout_text(), "0\n");
 }
 
-/// GPU 0 has three MIG instances, of which the second is busy. GPU 1 is in MIG mode without instances. GPUs 2 and 3 are whole.
+/// A fake `nvidia-smi` for a host that uses Multi-Instance GPU (MIG) partitions.
+///
+/// GPU 0 has three MIG instances, of which the second is busy. GPU 1 is in MIG mode but has no instances. GPUs 2 and 3
+/// are not partitioned.
 const NVIDIA_SMI_WITH_MIG: &str = r#"#!/bin/sh
 case "$1" in
 --query-gpu=index,mig.mode.current) printf '0, Enabled\n1, Enabled\n2, Disabled\n3, [N/A]\n';;
@@ -99,18 +132,21 @@ esac
 "#;
 
 #[test]
-fn mig_instances_are_devices_that_are_selected_by_uuid() {
-    let with_mig = |host_keys| {
-        let desk = desk(host_keys);
-        desk.write("bin/nvidia-smi", NVIDIA_SMI_WITH_MIG);
-        desk
+fn mig_instances_are_assigned_by_uuid() {
+    let mig_env = |host_settings| {
+        let env = gpu_env(host_settings);
+        env.write("bin/nvidia-smi", NVIDIA_SMI_WITH_MIG);
+        env
     };
-    let desk = with_mig("");
-    assert_eq!(devices(&desk, "", "--gpus 1", 4), "2 3 MIG-11 MIG-GPU-00/9/0");
-    assert_eq!(devices(&desk, "", "--gpus 2", 1), "2,3 2,3 2,3 2,3");
-    let table = desk.sh(&format!("{WITH_GPUS} $titan hosts --cluster c.toml")).expect(0).text();
+    let env = mig_env("");
+    assert_eq!(assigned_devices(&env, "", "--gpus 1", FULL_BARRIER), "2 3 MIG-11 MIG-GPU-00/9/0");
+    assert_eq!(assigned_devices(&env, "", "--gpus 2", NO_BARRIER), "2,3 2,3 2,3 2,3");
+    let table = env.run_sh(&format!("{FAKE_GPU_PATH} $titan hosts --cluster c.toml")).assert_exit_code(0).stdout_text();
     assert!(table.contains("A100 MIG 3g.20gb (19.5 GiB)") && table.contains("1 in use"), "{table}");
 
-    let inherited = "CUDA_VISIBLE_DEVICES=2,MIG-22,MIG-1";
-    assert_eq!(devices(&with_mig("gpus = [0]"), inherited, "--gpus 1", 1), "MIG-11 MIG-11 MIG-11 MIG-11");
+    let inherited_devices = "CUDA_VISIBLE_DEVICES=2,MIG-22,MIG-1";
+    assert_eq!(
+        assigned_devices(&mig_env("gpus = [0]"), inherited_devices, "--gpus 1", NO_BARRIER),
+        "MIG-11 MIG-11 MIG-11 MIG-11"
+    );
 }

@@ -1,94 +1,119 @@
-//! `titan map --resume --joblog FILE` and `--resume-failed`, as GNU parallel has them.
+//! Tests `titan map --joblog` with `--resume` and `--resume-failed`, which behave as in GNU parallel.
 
-use titan_tests::test_env::{Desk, Running};
+use titan_tests::test_env::{TestEnv, TestProcess};
 
-/// The numbers and exit codes of a log's lines.
-fn logged(desk: &Desk) -> Vec<(String, String)> {
-    let log = desk.text("log");
-    let columns = |line: &str| line.split('\t').map(str::to_owned).collect::<Vec<_>>();
-    let rows = log.lines().skip(1).map(columns);
+/// Returns the sequence number and exit code of each entry in the job log.
+fn read_job_log(env: &TestEnv) -> Vec<(String, String)> {
+    let log = env.read_text("log");
+    let split_columns = |line: &str| line.split('\t').map(str::to_owned).collect::<Vec<_>>();
+    let rows = log.lines().skip(1).map(split_columns);
     rows.map(|row| (row[0].clone(), row[6].clone())).collect()
 }
 
-fn pairs(expected: &[(&str, &str)]) -> Vec<(String, String)> {
-    expected.iter().map(|(number, exit)| ((*number).to_owned(), (*exit).to_owned())).collect()
+fn to_owned_pairs(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
+    pairs.iter().map(|(seq, exit_code)| ((*seq).to_owned(), (*exit_code).to_owned())).collect()
 }
 
 #[test]
 #[cfg(target_os = "linux")] // Needs a shell host.
-fn a_second_run_with_more_values_runs_those_alone_and_adds_to_the_log() {
-    for hosts in ["", "--cluster c.toml"] {
-        let desk = Desk::new();
-        desk.write("c.toml", "[[host]]\nname = \"box\"\ncommand = [\"sh\"]\n");
-        let map = format!("$titan map {hosts} -k -j1 --resume --joblog log -s 'echo {{#}} {{}}'");
-        assert_eq!(desk.sh(&format!("{map} ::: a b c")).expect(0).text(), "1 a\n2 b\n3 c\n", "there is no log yet");
-        let again = desk.sh(&format!("{map} ::: a b c d 'e e'")).expect(0);
-        assert_eq!((again.text(), again.stderr.as_str()), ("4 d\n5 e e\n".to_owned(), ""));
-        assert_eq!(logged(&desk), pairs(&[("1", "0"), ("2", "0"), ("3", "0"), ("4", "0"), ("5", "0")]));
-        assert_eq!(desk.text("log").matches("Seq").count(), 1);
-        assert_eq!(desk.sh(&format!("{map} ::: a b c d 'e e'")).expect(0).text(), "");
-        assert_eq!(desk.sh(&format!("seq 7 | {map}")).expect(0).text(), "6 6\n7 7\n", "values that come from a pipe");
-        desk.wait_until_tidy();
+fn resume_runs_only_new_values_and_appends_to_log() {
+    for host_options in ["", "--cluster c.toml"] {
+        let env = TestEnv::new();
+        env.write("c.toml", "[[host]]\nname = \"box\"\ncommand = [\"sh\"]\n");
+        let map_command = format!("$titan map {host_options} -k -j1 --resume --joblog log -s 'echo {{#}} {{}}'");
+        assert_eq!(
+            env.run_sh(&format!("{map_command} ::: a b c")).assert_exit_code(0).stdout_text(),
+            "1 a\n2 b\n3 c\n",
+            "all tasks should run if the log does not exist"
+        );
+        let second_run = env.run_sh(&format!("{map_command} ::: a b c d 'e e'")).assert_exit_code(0);
+        assert_eq!((second_run.stdout_text(), second_run.stderr.as_str()), ("4 d\n5 e e\n".to_owned(), ""));
+        assert_eq!(read_job_log(&env), to_owned_pairs(&[("1", "0"), ("2", "0"), ("3", "0"), ("4", "0"), ("5", "0")]));
+        assert_eq!(env.read_text("log").matches("Seq").count(), 1);
+        assert_eq!(env.run_sh(&format!("{map_command} ::: a b c d 'e e'")).assert_exit_code(0).stdout_text(), "");
+        assert_eq!(
+            env.run_sh(&format!("seq 7 | {map_command}")).assert_exit_code(0).stdout_text(),
+            "6 6\n7 7\n",
+            "piped values should be skipped too"
+        );
+        env.wait_for_cleanup();
     }
 }
 
 #[test]
-fn what_failed_runs_again_with_resume_failed_alone() {
-    let desk = Desk::new();
-    let map = "$titan map -j1 --joblog log -s 'echo {}; test {} != 2 || test -e mended'";
-    desk.sh(&format!("{map} ::: 1 2 3")).expect(1);
-    assert_eq!(desk.sh(&format!("{map} --resume ::: 1 2 3 4")).expect(0).text(), "4\n", "it was run");
-    assert_eq!(desk.sh(&format!("{map} --resume-failed ::: 1 2 3 4")).expect(1).text(), "2\n");
-    desk.write("mended", "");
-    assert_eq!(desk.sh(&format!("{map} --resume-failed ::: 1 2 3 4 5")).expect(0).text(), "2\n5\n");
+fn only_resume_failed_reruns_failed_tasks() {
+    let env = TestEnv::new();
+    let map_command = "$titan map -j1 --joblog log -s 'echo {}; test {} != 2 || test -e mended'";
+    env.run_sh(&format!("{map_command} ::: 1 2 3")).assert_exit_code(1);
+    assert_eq!(
+        env.run_sh(&format!("{map_command} --resume ::: 1 2 3 4")).assert_exit_code(0).stdout_text(),
+        "4\n",
+        "--resume should skip the failed task"
+    );
+    assert_eq!(
+        env.run_sh(&format!("{map_command} --resume-failed ::: 1 2 3 4")).assert_exit_code(1).stdout_text(),
+        "2\n"
+    );
+    env.write("mended", "");
+    assert_eq!(
+        env.run_sh(&format!("{map_command} --resume-failed ::: 1 2 3 4 5")).assert_exit_code(0).stdout_text(),
+        "2\n5\n"
+    );
     let expected = [("1", "0"), ("2", "1"), ("3", "0"), ("4", "0"), ("2", "1"), ("2", "0"), ("5", "0")];
-    assert_eq!(logged(&desk), pairs(&expected));
-    assert_eq!(desk.sh(&format!("{map} --resume-failed ::: 1 2 3 4 5")).expect(0).text(), "");
+    assert_eq!(read_job_log(&env), to_owned_pairs(&expected));
+    assert_eq!(
+        env.run_sh(&format!("{map_command} --resume-failed ::: 1 2 3 4 5")).assert_exit_code(0).stdout_text(),
+        ""
+    );
 }
 
 #[test]
-fn a_list_that_was_changed_within_is_told_of() {
-    let desk = Desk::new();
-    desk.sh("$titan map --joblog log echo ::: a 'b  b' c").expect(0);
-    let outcome = desk.sh("$titan map --resume --joblog log echo ::: new a 'b  b' c").expect(0);
-    assert_eq!(outcome.text(), "c\n");
-    let told = "warning: skipped 3 tasks that the job log lists with a different command (task 1 was 'echo a' and is \
+fn resume_warns_if_logged_commands_differ() {
+    let env = TestEnv::new();
+    env.run_sh("$titan map --joblog log echo ::: a 'b  b' c").assert_exit_code(0);
+    let output = env.run_sh("$titan map --resume --joblog log echo ::: new a 'b  b' c").assert_exit_code(0);
+    assert_eq!(output.stdout_text(), "c\n");
+    let warning = "warning: skipped 3 tasks that the job log lists with a different command (task 1 was 'echo a' and is \
          now 'echo new')";
-    outcome.says(told);
-    let refused = desk.sh("$titan map --resume --joblog c.txt echo ::: a; echo x > c.txt; $titan map --resume --joblog c.txt echo ::: a",
+    output.assert_stderr_contains(warning);
+    let invalid_log_output = env.run_sh("$titan map --resume --joblog c.txt echo ::: a; echo x > c.txt; $titan map --resume --joblog c.txt echo ::: a",
     )
-    .expect(2);
-    refused.says("c.txt: line 1 is not a valid job log entry");
-    desk.sh("$titan map --resume echo ::: a").expect(2);
+    .assert_exit_code(2);
+    invalid_log_output.assert_stderr_contains("c.txt: line 1 is not a valid job log entry");
+    env.run_sh("$titan map --resume echo ::: a").assert_exit_code(2);
 }
 
 #[test]
-fn logs_of_gnu_parallel_and_those_that_were_cut_off_are_gone_on_with() {
-    let desk = Desk::new();
+fn resume_accepts_truncated_gnu_parallel_log() {
+    let env = TestEnv::new();
     let header = "Seq\tHost\tStarttime\tJobRuntime\tSend\tReceive\tExitval\tSignal\tCommand\n";
     let rows = "3\t:\t1766079000.123\t     0.001\t0\t2\t0\t0\techo c\\ c\n1\t:\t1766079000.125\t     0.001\t0\t2\t0\t0\techo a\n";
-    desk.write("log", format!("{header}{rows}2\t:\t1766079"));
-    let outcome = desk.sh("$titan map -k --resume --joblog log --results all echo ::: a b 'c c' d").expect(0);
-    assert_eq!((outcome.text(), outcome.stderr.as_str()), ("b\nd\n".to_owned(), ""));
-    assert_eq!(logged(&desk).len(), 4);
-    assert!(desk.text("log").starts_with(&format!("{header}{rows}")));
-    assert_eq!(desk.read("all/4/stdout"), b"d\n");
-    assert_eq!(desk.sh("$titan map --dry-run --resume --joblog log echo ::: 1 2 3 4 5").expect(0).text(), "echo 5\n");
+    env.write("log", format!("{header}{rows}2\t:\t1766079"));
+    let output =
+        env.run_sh("$titan map -k --resume --joblog log --results all echo ::: a b 'c c' d").assert_exit_code(0);
+    assert_eq!((output.stdout_text(), output.stderr.as_str()), ("b\nd\n".to_owned(), ""));
+    assert_eq!(read_job_log(&env).len(), 4);
+    assert!(env.read_text("log").starts_with(&format!("{header}{rows}")));
+    assert_eq!(env.read("all/4/stdout"), b"d\n");
+    assert_eq!(
+        env.run_sh("$titan map --dry-run --resume --joblog log echo ::: 1 2 3 4 5").assert_exit_code(0).stdout_text(),
+        "echo 5\n"
+    );
 }
 
 #[test]
-fn an_interrupted_run_goes_on_either_way() {
-    let desk = Desk::new();
-    let map =
+fn interrupted_and_resumed_batch_logs_each_task_once() {
+    let env = TestEnv::new();
+    let map_command =
         "$titan map -v -j1 --resume --joblog log -s 'echo {}; test {} != 3 || until test -e go; do sleep 0.02; done'";
-    desk.sh(&format!("{map} ::: 1")).expect(0);
-    let mut running = Running::start(&mut desk.line(&format!("exec {map} ::: 1 2 3 4")));
-    running.wait_for("task 3 started");
-    running.signal(rustix::process::Signal::TERM);
-    assert_eq!(running.wait().text(), "2\n");
-    desk.write("go", "");
-    assert_eq!(desk.sh("$titan resume").expect(0).text(), "3\n4\n");
-    assert_eq!(desk.sh(&format!("{map} ::: 1 2 3 4 5")).expect(0).text(), "5\n");
-    let numbers: Vec<String> = logged(&desk).into_iter().map(|(number, _)| number).collect();
-    assert_eq!(numbers, ["1", "2", "3", "4", "5"]);
+    env.run_sh(&format!("{map_command} ::: 1")).assert_exit_code(0);
+    let mut process = TestProcess::spawn(&mut env.sh_command(&format!("exec {map_command} ::: 1 2 3 4")));
+    process.wait_for_stderr("task 3 started");
+    process.send_signal(rustix::process::Signal::TERM);
+    assert_eq!(process.wait().stdout_text(), "2\n");
+    env.write("go", "");
+    assert_eq!(env.run_sh("$titan resume").assert_exit_code(0).stdout_text(), "3\n4\n");
+    assert_eq!(env.run_sh(&format!("{map_command} ::: 1 2 3 4 5")).assert_exit_code(0).stdout_text(), "5\n");
+    let sequence_numbers: Vec<String> = read_job_log(&env).into_iter().map(|(seq, _)| seq).collect();
+    assert_eq!(sequence_numbers, ["1", "2", "3", "4", "5"]);
 }

@@ -1,39 +1,37 @@
-//! Tests of the real program on this machine, without a network.
+//! End-to-end tests that run the titan executable on the local machine, without a network.
 
 mod add;
-mod batch;
+mod batch_file;
 mod files;
-mod images;
+mod image_formats;
 mod joblog;
+mod mandelbrot_render;
 mod many_jobs;
 mod many_values;
 mod map;
-mod picture;
-mod refusals;
-mod released_batches;
+mod released_format_1;
+mod released_format_2;
 mod released_format_3;
-mod released_renders;
 mod resume;
 mod resume_values;
 mod retries;
 mod reuse;
 mod tables;
+mod usage_errors;
 mod weather;
 mod zoom;
 
-// These need shell hosts, which must run Linux, or /proc, namespaces or the tools of a Linux distribution.
+// These tests require Linux: they use shell hosts, /proc, namespaces or Linux-specific tools.
 #[cfg(target_os = "linux")]
 mod bad_input;
 #[cfg(target_os = "linux")]
-mod batches;
-#[cfg(target_os = "linux")]
-mod bugs;
+mod batch_commands;
 #[cfg(target_os = "linux")]
 mod checkpoints;
 #[cfg(target_os = "linux")]
 mod cluster;
 #[cfg(target_os = "linux")]
-mod commands;
+mod config_files;
 #[cfg(target_os = "linux")]
 mod control;
 #[cfg(target_os = "linux")]
@@ -42,8 +40,6 @@ mod delivery;
 mod detach;
 #[cfg(target_os = "linux")]
 mod diagnostics;
-#[cfg(target_os = "linux")]
-mod endings;
 #[cfg(target_os = "linux")]
 mod examples;
 #[cfg(target_os = "linux")]
@@ -65,31 +61,35 @@ mod gpus;
 #[cfg(target_os = "linux")]
 mod handover;
 #[cfg(target_os = "linux")]
+mod help;
+#[cfg(target_os = "linux")]
+mod interruptions;
+#[cfg(target_os = "linux")]
 mod json;
 #[cfg(target_os = "linux")]
 mod kept_files;
 #[cfg(target_os = "linux")]
 mod manager_changes;
 #[cfg(target_os = "linux")]
-mod map_asks;
+mod map_options;
 #[cfg(target_os = "linux")]
 mod memory;
 #[cfg(target_os = "linux")]
-mod noise;
-#[cfg(target_os = "linux")]
 mod output;
+#[cfg(target_os = "linux")]
+mod process_environment;
+#[cfg(target_os = "linux")]
+mod progress;
 #[cfg(target_os = "linux")]
 mod report;
 #[cfg(target_os = "linux")]
 mod requests;
 #[cfg(target_os = "linux")]
-mod results;
+mod resource_limits;
+#[cfg(target_os = "linux")]
+mod result_storage;
 #[cfg(target_os = "linux")]
 mod rolling_update;
-#[cfg(target_os = "linux")]
-mod room;
-#[cfg(target_os = "linux")]
-mod screens;
 #[cfg(target_os = "linux")]
 mod security;
 #[cfg(target_os = "linux")]
@@ -97,22 +97,22 @@ mod services;
 #[cfg(target_os = "linux")]
 mod signals;
 #[cfg(target_os = "linux")]
-mod silent_hosts;
-#[cfg(target_os = "linux")]
 mod split;
-#[cfg(target_os = "linux")]
-mod strangers;
-#[cfg(target_os = "linux")]
-mod surroundings;
 #[cfg(target_os = "linux")]
 mod sync;
 #[cfg(target_os = "linux")]
-mod venv;
+mod task_programs;
 #[cfg(target_os = "linux")]
-mod written_files;
+mod thread_failures;
+#[cfg(target_os = "linux")]
+mod unresponsive_hosts;
+#[cfg(target_os = "linux")]
+mod untrusted_hosts;
+#[cfg(target_os = "linux")]
+mod venv;
 
 #[test]
 #[cfg(not(target_os = "linux"))]
-fn tests_of_hosts_and_processes_run_only_on_linux() {
+fn host_and_process_tests_require_linux() {
     let _ = titan_prerequisites::require(false, "Linux");
 }

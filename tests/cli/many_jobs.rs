@@ -1,91 +1,96 @@
-//! Batch files of thousands of jobs, as programs write them.
+//! Tests large generated batch files, with up to thousands of jobs.
 
 use std::fmt::Write as _;
 
 use rustix::process::Signal;
-use titan_tests::program::titan;
-use titan_tests::test_env::{Desk, PATIENCE, Running};
+use titan_tests::program::titan_path;
+use titan_tests::test_env::{TestEnv, TestProcess, WAIT_TIMEOUT};
 use titan_tests::testbed::wait_until;
 
-fn job(text: &mut String, name: &str, shell: &str, after: &[&str]) {
-    let _ = writeln!(text, "[[job]]\nname = \"{name}\"\nshell = \"{shell}\"\nafter = {after:?}");
+fn append_job(batch_file: &mut String, name: &str, shell: &str, dependencies: &[&str]) {
+    let _ = writeln!(batch_file, "[[job]]\nname = \"{name}\"\nshell = \"{shell}\"\nafter = {dependencies:?}");
 }
 
 #[test]
-fn a_file_is_read_however_long_its_chains_are_and_in_whatever_order() {
-    let desk = Desk::new();
-    let mut text = String::new();
-    for number in (1..20_000).rev() {
-        job(&mut text, &format!("step{number}"), "true", &[&format!("step{}", number - 1)]);
+fn check_handles_long_dependency_chain_in_reverse_order() {
+    let env = TestEnv::new();
+    let mut batch_file = String::new();
+    for i in (1..20_000).rev() {
+        append_job(&mut batch_file, &format!("step{i}"), "true", &[&format!("step{}", i - 1)]);
     }
-    job(&mut text, "step0", "true", &[]);
-    assert!(text.len() > 1 << 20, "it is longer than files that people write");
-    desk.write("b.toml", &text);
-    desk.run("batch --check b.toml").expect(0).says("20000 jobs, 20000 tasks, no errors");
-    desk.write(
+    append_job(&mut batch_file, "step0", "true", &[]);
+    assert!(batch_file.len() > 1 << 20, "the batch file should exceed 1 MiB");
+    env.write("b.toml", &batch_file);
+    env.run_titan("batch --check b.toml")
+        .assert_exit_code(0)
+        .assert_stderr_contains("20000 jobs, 20000 tasks, no errors");
+    env.write(
         "b.toml",
-        text.replace("step0\"\nshell = \"true\"\nafter = []", "step0\"\nshell = \"true\"\nafter = [\"step9\"]"),
+        batch_file.replace("step0\"\nshell = \"true\"\nafter = []", "step0\"\nshell = \"true\"\nafter = [\"step9\"]"),
     );
-    desk.run("batch --check b.toml").expect(2).says("dependency cycle: step");
+    env.run_titan("batch --check b.toml").assert_exit_code(2).assert_stderr_contains("dependency cycle: step");
 }
 
 #[test]
-fn an_input_that_was_made_long_before_is_known_to_be_there() {
-    let desk = Desk::new();
-    let mut text = "[[job]]\nname = 'mesh'\nshell = 'x'\noutputs = ['mesh.dat']\n".to_owned();
-    let mut before = "mesh".to_owned();
-    for number in 0..5_000 {
-        let name = format!("step{number}");
-        job(&mut text, &name, "true", &[&before]);
-        text.push_str("inputs = ['mesh.dat']\n");
-        before = name;
+fn input_may_come_from_distant_transitive_dependency() {
+    let env = TestEnv::new();
+    let mut batch_file = "[[job]]\nname = 'mesh'\nshell = 'x'\noutputs = ['mesh.dat']\n".to_owned();
+    let mut previous_job = "mesh".to_owned();
+    for i in 0..5_000 {
+        let name = format!("step{i}");
+        append_job(&mut batch_file, &name, "true", &[&previous_job]);
+        batch_file.push_str("inputs = ['mesh.dat']\n");
+        previous_job = name;
     }
-    job(&mut text, "other", "true", &[]);
-    desk.write("b.toml", &text);
-    desk.run("batch --check b.toml").expect(0);
-    desk.write("b.toml", text + "inputs = ['mesh.dat']\n");
-    desk.run("batch --check b.toml").expect(2).says("'mesh.dat' is produced by 'mesh', which is not a dependency");
+    append_job(&mut batch_file, "other", "true", &[]);
+    env.write("b.toml", &batch_file);
+    env.run_titan("batch --check b.toml").assert_exit_code(0);
+    env.write("b.toml", batch_file + "inputs = ['mesh.dat']\n");
+    env.run_titan("batch --check b.toml")
+        .assert_exit_code(2)
+        .assert_stderr_contains("'mesh.dat' is produced by 'mesh', which is not a dependency");
 }
 
 #[test]
-fn more_jobs_than_descriptors_run_each_after_its_own() {
-    let desk = Desk::new();
-    let mut text = String::new();
-    for number in 0..200 {
-        job(&mut text, &format!("make{number}"), &format!("echo {number} > {number}.made"), &[]);
-        let name = format!("use{number}");
-        let line = format!("cat {number}.made");
-        job(&mut text, &name, &line, &[&format!("make{number}")]);
+fn job_count_may_exceed_open_file_limit() {
+    let env = TestEnv::new();
+    let mut batch_file = String::new();
+    for i in 0..200 {
+        append_job(&mut batch_file, &format!("make{i}"), &format!("echo {i} > {i}.made"), &[]);
+        let name = format!("use{i}");
+        let shell_command = format!("cat {i}.made");
+        append_job(&mut batch_file, &name, &shell_command, &[&format!("make{i}")]);
     }
-    desk.write("b.toml", text);
-    let line = "ulimit -n 256 && exec \"$0\" batch -q b.toml";
-    let outcome = Running::start(desk.command("sh").args(["-c", line]).arg(titan())).wait().expect(0);
-    let mut numbers: Vec<u32> = outcome.text().lines().map(|line| line.parse().unwrap()).collect();
+    env.write("b.toml", batch_file);
+    let script = "ulimit -n 256 && exec \"$0\" batch -q b.toml";
+    let output =
+        TestProcess::spawn(env.command("sh").args(["-c", script]).arg(titan_path())).wait().assert_exit_code(0);
+    let mut numbers: Vec<u32> = output.stdout_text().lines().map(|line| line.parse().unwrap()).collect();
     numbers.sort_unstable();
-    assert!(numbers.into_iter().eq(0..200), "each was used once");
+    assert!(numbers.into_iter().eq(0..200), "each file should be read exactly once");
 }
 
 #[test]
-fn a_batch_of_many_jobs_tells_in_short_why_they_wait_and_is_gone_on_with() {
-    let desk = Desk::new();
-    let mut text = String::new();
-    job(&mut text, "first", "echo first; until test -e go; do sleep 0.05; done", &[]);
-    let names: Vec<String> = (0..100).map(|number| format!("part{number}")).collect();
-    names.iter().for_each(|name| job(&mut text, name, "echo part", &["first"]));
-    job(&mut text, "last", "echo last", &names.iter().map(String::as_str).collect::<Vec<_>>());
-    desk.write("b.toml", text);
-    let mut running = Running::start(&mut desk.titan("batch -v b.toml"));
-    running.wait_for("task first started");
-    wait_until(PATIENCE, "it is told why jobs wait", || {
-        desk.run("status").text().contains("part0 is waiting for first")
+fn batch_with_many_jobs_has_short_status_and_resumes() {
+    let env = TestEnv::new();
+    let mut batch_file = String::new();
+    append_job(&mut batch_file, "first", "echo first; until test -e go; do sleep 0.05; done", &[]);
+    let part_names: Vec<String> = (0..100).map(|i| format!("part{i}")).collect();
+    part_names.iter().for_each(|name| append_job(&mut batch_file, name, "echo part", &["first"]));
+    append_job(&mut batch_file, "last", "echo last", &part_names.iter().map(String::as_str).collect::<Vec<_>>());
+    env.write("b.toml", batch_file);
+    let mut process = TestProcess::spawn(&mut env.titan_command("batch -v b.toml"));
+    process.wait_for_stderr("task first started");
+    wait_until(WAIT_TIMEOUT, "the status explains why jobs are waiting", || {
+        env.run_titan("status").stdout_text().contains("part0 is waiting for first")
     });
-    let told = desk.run("status").text();
-    assert!(told.lines().count() < 20, "{told}");
-    running.signal(Signal::TERM);
-    running.wait();
-    desk.write("go", "");
-    let outcome = desk.run("resume").expect(0);
-    let lines: Vec<String> = outcome.text().lines().map(str::to_owned).collect();
+    let status = env.run_titan("status").stdout_text();
+    assert!(status.lines().count() < 20, "{status}");
+    process.send_signal(Signal::TERM);
+    process.wait();
+    env.write("go", "");
+    let output = env.run_titan("resume").assert_exit_code(0);
+    let lines: Vec<String> = output.stdout_text().lines().map(str::to_owned).collect();
     assert_eq!(lines.iter().filter(|line| *line == "part").count(), 100);
     assert_eq!(lines.last().map(String::as_str), Some("last"));
 }

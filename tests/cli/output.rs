@@ -1,185 +1,216 @@
-//! Output arrives exactly once across interruptions, and a slow reader slows the batch down.
+//! Tests that output is printed exactly once across interruptions, and that a slow reader applies backpressure to the
+//! batch.
 
 use std::fs;
 use std::io::{self, PipeReader, Read};
 
 use rustix::process::Signal;
 use serde_json::Value;
-use titan_tests::budget::Permit;
-use titan_tests::test_env::batches::{begun, id, line, newest, start, stdout};
-use titan_tests::test_env::hosts::{
-    THREE_HOSTS, kill_leader, task_script, unblock_only, wait_for_counts, wait_for_status, write_cluster,
+use titan_tests::budget::BudgetPermit;
+use titan_tests::test_env::batches::{
+    exec_command, latest_batch_dir, latest_batch_id, read_stdout, spawn_titan, task_start_counts,
 };
-use titan_tests::test_env::{Desk, PATIENCE, Running};
+use titan_tests::test_env::shell_hosts::{
+    THREE_HOSTS, blocking_task_script, kill_leader, unblock_matching_tasks, wait_for_status, wait_for_task_counts,
+    write_shell_cluster,
+};
+use titan_tests::test_env::{TestEnv, TestProcess, WAIT_TIMEOUT};
 use titan_tests::testbed::wait_until;
 
-const WARNING: &str = "may be repeated";
+const REPEAT_WARNING: &str = "may be repeated";
 
-/// A titan process whose reader has stopped after a few bytes.
-struct Stalled {
-    running: Running,
+/// A titan process whose stdout is a pipe that the test has stopped reading after the first few kilobytes.
+struct StalledTitan {
+    process: TestProcess,
     reader: PipeReader,
-    printed: Vec<u8>,
+    stdout: Vec<u8>,
 }
 
-impl Stalled {
-    fn start(desk: &Desk, command: &str) -> Self {
+impl StalledTitan {
+    fn spawn(env: &TestEnv, command: &str) -> Self {
         let (mut reader, writer) = io::pipe().unwrap();
-        let running = Running::start_with_stdout(&mut line(desk, command), writer);
-        let mut printed = vec![0; 5_001];
-        reader.read_exact(&mut printed).unwrap_or_else(|_| panic!("{command}: {}", running.stderr()));
-        Self { running, reader, printed }
+        let process = TestProcess::spawn_with_stdout(&mut exec_command(env, command), writer);
+        let mut stdout = vec![0; 5_001];
+        reader.read_exact(&mut stdout).unwrap_or_else(|_| panic!("{command}: {}", process.stderr()));
+        Self { process, reader, stdout }
     }
 
-    fn stop(mut self, signal: Signal) -> String {
-        self.running.signal(signal);
+    /// Stops titan with `signal`, and returns everything that it printed.
+    fn stop_with_signal(mut self, signal: Signal) -> String {
+        self.process.send_signal(signal);
         self.read_after_exit(128 + signal.as_raw())
     }
 
-    fn read_after_exit(mut self, code: i32) -> String {
-        self.running.wait().expect(code);
-        self.reader.read_to_end(&mut self.printed).unwrap();
-        String::from_utf8(self.printed).unwrap()
+    /// Waits for titan to exit with `exit_code` without reading the pipe, then returns everything that it printed.
+    fn read_after_exit(mut self, exit_code: i32) -> String {
+        self.process.wait().assert_exit_code(exit_code);
+        self.reader.read_to_end(&mut self.stdout).unwrap();
+        String::from_utf8(self.stdout).unwrap()
     }
 
-    /// Reads on until the batch has completed, and returns the length of all output.
+    /// Reads the pipe until the batch completes, and returns the total number of bytes printed.
     fn drain(mut self) -> u64 {
-        let bytes = io::copy(&mut self.reader, &mut io::sink()).unwrap();
-        self.running.wait().expect(0);
-        bytes + self.printed.len() as u64
+        let remaining_bytes = io::copy(&mut self.reader, &mut io::sink()).unwrap();
+        self.process.wait().assert_exit_code(0);
+        remaining_bytes + self.stdout.len() as u64
     }
 }
 
-fn numbers(count: u32) -> String {
+/// Returns the output of `seq COUNT`.
+fn seq_output(count: u32) -> String {
     (1..=count).map(|number| format!("{number}\n")).collect()
 }
 
+/// Like `assert_eq!`, but reports lengths instead of printing the large strings.
 #[track_caller]
-fn assert_same(actual: &str, expected: &str) {
-    let common = actual.bytes().zip(expected.bytes()).take_while(|(one, other)| one == other).count();
-    assert!(actual == expected, "{} bytes instead of {}, equal up to {common}", actual.len(), expected.len());
+fn assert_large_text_eq(actual: &str, expected: &str) {
+    let common_prefix_len = actual.bytes().zip(expected.bytes()).take_while(|(a, b)| a == b).count();
+    assert!(
+        actual == expected,
+        "{} bytes instead of {}, first difference at byte {common_prefix_len}",
+        actual.len(),
+        expected.len()
+    );
 }
 
 #[test]
-fn resume_continues_after_the_last_printed_byte() {
+fn resume_continues_after_last_printed_byte() {
     let cases = [("--pipepart -a big --block 300k cat", 0), ("--tag -s 'cat big; exit {}' ::: 3 0", 1)];
-    for (arguments, code) in cases {
-        let desk = Desk::new();
-        desk.write("big", numbers(100_000));
-        let command = format!("$titan map -j2 -k --kill-after 1s {arguments}");
-        let expected = desk.sh(&command).expect(code).text();
-        let first = Stalled::start(&desk, &command).stop(Signal::TERM);
-        let second = Stalled::start(&desk, "$titan resume").stop(Signal::INT);
-        let rest = desk.run("resume").expect(code);
-        assert_same(&(first + &second + &rest.never_says(WARNING).text()), &expected);
-        desk.wait_until_tidy();
+    for (args, exit_code) in cases {
+        let env = TestEnv::new();
+        env.write("big", seq_output(100_000));
+        let command = format!("$titan map -j2 -k --kill-after 1s {args}");
+        let expected = env.run_sh(&command).assert_exit_code(exit_code).stdout_text();
+        let first_part = StalledTitan::spawn(&env, &command).stop_with_signal(Signal::TERM);
+        let second_part = StalledTitan::spawn(&env, "$titan resume").stop_with_signal(Signal::INT);
+        let final_output = env.run_titan("resume").assert_exit_code(exit_code);
+        assert_large_text_eq(
+            &(first_part + &second_part + &final_output.assert_stderr_excludes(REPEAT_WARNING).stdout_text()),
+            &expected,
+        );
+        env.wait_for_cleanup();
     }
 }
 
 #[test]
-fn a_torn_json_line_is_completed_first_and_its_task_is_logged_once() {
-    let desk = Desk::new();
-    let script = format!("{}; seq 50000", task_script(&desk, 0));
-    unblock_only(&desk, "2");
+fn resume_completes_partial_json_line_and_logs_task_once() {
+    let env = TestEnv::new();
+    let script = format!("{}; seq 50000", blocking_task_script(&env, /* unblocked */ 0));
+    unblock_matching_tasks(&env, "2");
     let stalled =
-        Stalled::start(&desk, &format!("$titan map -j2 --json --joblog log --results r -s '{script}' ::: 1 2"));
-    desk.unblock();
-    wait_for_counts(&desk, 2, 0);
-    let output = stalled.stop(Signal::TERM) + &desk.run("resume").expect(0).text();
+        StalledTitan::spawn(&env, &format!("$titan map -j2 --json --joblog log --results r -s '{script}' ::: 1 2"));
+    env.unblock_tasks();
+    wait_for_task_counts(&env, /* completed */ 2, /* running */ 0);
+    let output = stalled.stop_with_signal(Signal::TERM) + &env.run_titan("resume").assert_exit_code(0).stdout_text();
     let objects = output.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
     assert_eq!(objects.filter_map(|object| object["seq"].as_u64()).collect::<Vec<_>>(), [2, 1]);
-    assert_eq!(["log", "r/results.csv"].map(|name| desk.text(name).lines().count()), [3, 3]);
+    assert_eq!(["log", "r/results.csv"].map(|name| env.read_text(name).lines().count()), [3, 3]);
 }
 
 #[test]
-fn a_cancelled_task_gets_one_json_line() {
-    let desk = Desk::new();
-    let mut running = start(&desk, &format!("$titan map -j1 --json -s '{}' ::: 1 2", task_script(&desk, 0)));
-    wait_for_counts(&desk, 0, 1);
-    desk.run(&format!("cancel {} 2", id(&desk))).expect(0);
-    running.signal(Signal::TERM);
-    running.wait().expect(143);
-    desk.unblock();
-    start(&desk, "$titan resume").wait().expect(1);
-    assert_eq!(stdout(&desk).matches("\"seq\":2").count(), 1, "{}", stdout(&desk));
+fn cancelled_task_prints_one_json_line() {
+    let env = TestEnv::new();
+    let mut process = spawn_titan(
+        &env,
+        &format!("$titan map -j1 --json -s '{}' ::: 1 2", blocking_task_script(&env, /* unblocked */ 0)),
+    );
+    wait_for_task_counts(&env, /* completed */ 0, /* running */ 1);
+    env.run_titan(&format!("cancel {} 2", latest_batch_id(&env))).assert_exit_code(0);
+    process.send_signal(Signal::TERM);
+    process.wait().assert_exit_code(143);
+    env.unblock_tasks();
+    spawn_titan(&env, "$titan resume").wait().assert_exit_code(1);
+    assert_eq!(read_stdout(&env).matches("\"seq\":2").count(), 1, "{}", read_stdout(&env));
 }
 
 #[test]
-fn ordered_output_does_not_skip_an_interrupted_task() {
-    let desk = Desk::new();
-    unblock_only(&desk, "3");
-    let mut running = start(&desk, &format!("$titan map -j3 -k -s '{}' ::: 1 2 3", task_script(&desk, 1)));
-    wait_for_counts(&desk, 2, 1);
-    running.signal(Signal::INT);
-    running.wait().expect(130);
-    desk.unblock();
-    assert_eq!([stdout(&desk), desk.run("resume").expect(0).text()], ["1\n", "2\n3\n"]);
-    assert_eq!(begun(&desk)["3"], 1);
+fn ordered_output_does_not_skip_interrupted_task() {
+    let env = TestEnv::new();
+    unblock_matching_tasks(&env, "3");
+    let mut process = spawn_titan(
+        &env,
+        &format!("$titan map -j3 -k -s '{}' ::: 1 2 3", blocking_task_script(&env, /* unblocked */ 1)),
+    );
+    wait_for_task_counts(&env, /* completed */ 2, /* running */ 1);
+    process.send_signal(Signal::INT);
+    process.wait().assert_exit_code(130);
+    env.unblock_tasks();
+    assert_eq!([read_stdout(&env), env.run_titan("resume").assert_exit_code(0).stdout_text()], ["1\n", "2\n3\n"]);
+    assert_eq!(task_start_counts(&env)["3"], 1);
 }
 
 #[test]
-fn after_a_kill_at_most_one_write_is_repeated_and_resume_warns() {
-    let desk = Desk::new();
-    let expected = numbers(200_000);
-    let mut stalled = Stalled::start(&desk, "$titan map seq ::: 200000");
-    (&stalled.reader).take(500_000).read_to_end(&mut stalled.printed).unwrap();
-    let first = stalled.stop(Signal::KILL);
-    let rest = desk.run("resume").expect(0).says(WARNING).text();
-    assert!(expected.starts_with(&first) && expected.ends_with(&rest));
-    assert!((expected.len()..=expected.len() + (64 << 10)).contains(&(first.len() + rest.len())));
+fn resume_after_sigkill_warns_and_repeats_at_most_one_write() {
+    let env = TestEnv::new();
+    let expected = seq_output(200_000);
+    let mut stalled = StalledTitan::spawn(&env, "$titan map seq ::: 200000");
+    (&stalled.reader).take(500_000).read_to_end(&mut stalled.stdout).unwrap();
+    let before_kill = stalled.stop_with_signal(Signal::KILL);
+    let after_resume = env.run_titan("resume").assert_exit_code(0).assert_stderr_contains(REPEAT_WARNING).stdout_text();
+    assert!(expected.starts_with(&before_kill) && expected.ends_with(&after_resume));
+    // One write is at most 64 KiB.
+    assert!((expected.len()..=expected.len() + (64 << 10)).contains(&(before_kill.len() + after_resume.len())));
 }
 
 #[test]
-fn output_continues_across_a_detach_and_a_stopped_attach() {
-    let _permit = Permit::acquire(1);
-    let desk = Desk::new();
-    write_cluster(&desk, &["alpha"], 2);
-    let script = format!("seq 90000; {}", task_script(&desk, 1));
-    let stalled = Stalled::start(&desk, &format!("$titan map -k --cluster c.toml -s '{script}' ::: 1 2"));
-    desk.run("detach").expect(0);
-    let first = stalled.read_after_exit(1);
-    let second = Stalled::start(&desk, "$titan attach").stop(Signal::INT);
-    desk.unblock();
-    let attached = second + &desk.run("attach").expect(0).says("continuing after").never_says(WARNING).text();
-    assert_same(&(first + &attached), &format!("{0}1\n{0}2\n", numbers(90_000)));
-    assert_same(&desk.run("attach").expect(0).text(), &attached);
-    desk.wait_until_tidy();
+fn output_continues_across_detach_and_interrupted_attach() {
+    let _permit = BudgetPermit::acquire(1);
+    let env = TestEnv::new();
+    write_shell_cluster(&env, &["alpha"], /* slots */ 2);
+    let script = format!("seq 90000; {}", blocking_task_script(&env, /* unblocked */ 1));
+    let stalled = StalledTitan::spawn(&env, &format!("$titan map -k --cluster c.toml -s '{script}' ::: 1 2"));
+    env.run_titan("detach").assert_exit_code(0);
+    let before_detach = stalled.read_after_exit(/* exit code */ 1);
+    let first_attach_stdout = StalledTitan::spawn(&env, "$titan attach").stop_with_signal(Signal::INT);
+    env.unblock_tasks();
+    let attach_stdout = first_attach_stdout
+        + &env
+            .run_titan("attach")
+            .assert_exit_code(0)
+            .assert_stderr_contains("continuing after")
+            .assert_stderr_excludes(REPEAT_WARNING)
+            .stdout_text();
+    assert_large_text_eq(&(before_detach + &attach_stdout), &format!("{0}1\n{0}2\n", seq_output(90_000)));
+    assert_large_text_eq(&env.run_titan("attach").assert_exit_code(0).stdout_text(), &attach_stdout);
+    env.wait_for_cleanup();
 }
 
 #[test]
-fn attach_starts_again_if_its_earlier_output_was_overwritten() {
-    let desk = Desk::new();
-    desk.sh(&format!("$titan map --detach -k -s '{}' ::: 1 2", task_script(&desk, 1))).expect(0);
-    let mut viewer = start(&desk, "$titan attach");
-    wait_until(PATIENCE, "a result is printed", || stdout(&desk) == "1\n");
-    viewer.signal(Signal::INT);
-    viewer.wait().expect(130);
-    desk.unblock();
-    desk.sh("$titan attach > stdout").expect(0);
-    assert_eq!(stdout(&desk), "1\n2\n");
+fn attach_reprints_output_if_file_was_truncated() {
+    let env = TestEnv::new();
+    env.run_sh(&format!("$titan map --detach -k -s '{}' ::: 1 2", blocking_task_script(&env, /* unblocked */ 1)))
+        .assert_exit_code(0);
+    let mut viewer = spawn_titan(&env, "$titan attach");
+    wait_until(WAIT_TIMEOUT, "a result is printed", || read_stdout(&env) == "1\n");
+    viewer.send_signal(Signal::INT);
+    viewer.wait().assert_exit_code(130);
+    env.unblock_tasks();
+    env.run_sh("$titan attach > stdout").assert_exit_code(0);
+    assert_eq!(read_stdout(&env), "1\n2\n");
 }
 
 #[test]
-fn the_lines_of_a_running_attempt_are_printed_once_across_a_detach_and_a_failover() {
-    let _permit = Permit::acquire(3);
-    let desk = Desk::new();
-    write_cluster(&desk, &THREE_HOSTS, 1);
-    let script = format!("seq 50000; {}; echo 50001", desk.blocking_script());
-    let stalled = Stalled::start(&desk, &format!("$titan map --line-buffer --cluster c.toml -n0 -s '{script}' ::: 1"));
-    desk.run("detach").expect(0);
-    let first = stalled.read_after_exit(1);
-    let viewer = start(&desk, "$titan attach");
-    wait_until(PATIENCE, "the lines so far are printed", || stdout(&desk).ends_with("\n50000\n"));
-    kill_leader(&desk);
-    wait_for_counts(&desk, 0, 1);
-    desk.unblock();
-    viewer.wait().expect(0);
-    assert_same(&(first + &stdout(&desk)), &numbers(50_001));
-    desk.wait_until_tidy();
+fn line_buffered_output_prints_once_across_detach_and_failover() {
+    let _permit = BudgetPermit::acquire(3);
+    let env = TestEnv::new();
+    write_shell_cluster(&env, &THREE_HOSTS, /* slots */ 1);
+    let script = format!("seq 50000; {}; echo 50001", env.blocking_script());
+    let stalled =
+        StalledTitan::spawn(&env, &format!("$titan map --line-buffer --cluster c.toml -n0 -s '{script}' ::: 1"));
+    env.run_titan("detach").assert_exit_code(0);
+    let before_detach = stalled.read_after_exit(/* exit code */ 1);
+    let viewer = spawn_titan(&env, "$titan attach");
+    wait_until(WAIT_TIMEOUT, "the lines so far are printed", || read_stdout(&env).ends_with("\n50000\n"));
+    kill_leader(&env);
+    wait_for_task_counts(&env, /* completed */ 0, /* running */ 1);
+    env.unblock_tasks();
+    viewer.wait().assert_exit_code(0);
+    assert_large_text_eq(&(before_detach + &read_stdout(&env)), &seq_output(50_001));
+    env.wait_for_cleanup();
 }
 
 #[test]
-fn no_task_starts_while_the_reader_is_far_behind() {
+fn slow_reader_stops_new_tasks_from_starting() {
     for command in [
         "map -j2 -n0 cat block ::: $(seq 60)",
         "map -j2 -n0 --line-buffer cat block ::: $(seq 60)",
@@ -187,14 +218,14 @@ fn no_task_starts_while_the_reader_is_far_behind() {
         "map -j2 --pipepart -a lines -N1 cat block",
         "batch -j2 b.toml",
     ] {
-        let desk = Desk::new();
-        desk.write("block", format!("{:1023}\n", "").repeat(2 << 10));
-        desk.write("lines", numbers(60));
-        desk.write("b.toml", "[[job]]\nname = 'a'\nshell = 'cat block; : {n}'\narray = { n = { range = [1, 60] } }\n");
-        let stalled = Stalled::start(&desk, &format!("$titan {command}"));
-        // Running attempts with unprinted lines are slow to finish.
+        let env = TestEnv::new();
+        env.write("block", format!("{:1023}\n", "").repeat(2 << 10));
+        env.write("lines", seq_output(60));
+        env.write("b.toml", "[[job]]\nname = 'a'\nshell = 'cat block; : {n}'\narray = { n = { range = [1, 60] } }\n");
+        let stalled = StalledTitan::spawn(&env, &format!("$titan {command}"));
+        // With `--line-buffer`, backpressure also throttles the running attempts, so do not wait for them to finish.
         let is_idle = |status: &Value| status["tasks"]["running"] == 0 || command.contains("--line-buffer");
-        wait_for_status(&desk, command, |status| {
+        wait_for_status(&env, command, |status| {
             status.to_string().contains("waiting for the reader") && is_idle(status)
         });
         assert_eq!(stalled.drain(), 120 << 20, "{command}");
@@ -202,181 +233,210 @@ fn no_task_starts_while_the_reader_is_far_behind() {
 }
 
 #[test]
-fn results_that_wait_for_a_slow_sync_count_as_unprinted_output() {
-    let desk = Desk::new();
-    let syncs = desk.write("syncs", "");
-    desk.write("block", vec![b'x'; 2 << 20]);
-    let script = format!("{} >/dev/null; cat block", task_script(&desk, 0));
-    let mut map = line(&desk, &format!("$titan map -j2 -s '{script}' ::: $(seq 60) >/dev/null"));
-    let running = Running::start(map.env("TITAN_TEST_FAULTS", format!("block-thread:journal:{}", syncs.display())));
-    wait_until(PATIENCE, "two tasks have started", || begun(&desk).len() == 2);
-    fs::remove_file(syncs).unwrap();
-    desk.unblock();
-    wait_for_status(&desk, "no more tasks start", |status| {
-        assert!(begun(&desk).len() < 60, "all tasks have started");
+fn results_awaiting_journal_sync_count_toward_backpressure() {
+    let env = TestEnv::new();
+    // The journal thread blocks whenever this file is missing.
+    let sync_gate = env.write("syncs", "");
+    env.write("block", vec![b'x'; 2 << 20]);
+    let script = format!("{} >/dev/null; cat block", blocking_task_script(&env, /* unblocked */ 0));
+    let mut command = exec_command(&env, &format!("$titan map -j2 -s '{script}' ::: $(seq 60) >/dev/null"));
+    let process =
+        TestProcess::spawn(command.env("TITAN_TEST_FAULTS", format!("block-thread:journal:{}", sync_gate.display())));
+    wait_until(WAIT_TIMEOUT, "two tasks have started", || task_start_counts(&env).len() == 2);
+    fs::remove_file(sync_gate).unwrap();
+    env.unblock_tasks();
+    wait_for_status(&env, "no more tasks start", |status| {
+        assert!(task_start_counts(&env).len() < 60, "all tasks have started");
         status.to_string().contains("waiting for the reader") && status["tasks"]["running"] == 0
     });
-    desk.write("syncs", "");
-    running.wait().expect(0);
+    env.write("syncs", "");
+    process.wait().assert_exit_code(0);
 }
 
 #[test]
-fn a_running_attempt_is_received_slowly_while_its_lines_wait() {
-    let desk = Desk::new();
-    let stalled = Stalled::start(&desk, "$titan map --line-buffer -s 'yes | head -c {}; touch written' ::: 300M");
-    wait_until(PATIENCE, "the agent has buffered the output", || desk.path("written").exists());
-    let spool = fs::read_dir(newest(&desk).join("spool")).unwrap();
-    let bytes: u64 = spool.map(|file| file.unwrap().metadata().unwrap().len()).sum();
-    assert!(bytes < 200 << 20, "{bytes}");
+fn slow_reader_throttles_download_of_line_buffered_output() {
+    let env = TestEnv::new();
+    let stalled = StalledTitan::spawn(&env, "$titan map --line-buffer -s 'yes | head -c {}; touch written' ::: 300M");
+    wait_until(WAIT_TIMEOUT, "the agent has buffered the output", || env.path("written").exists());
+    let spool_files = fs::read_dir(latest_batch_dir(&env).join("spool")).unwrap();
+    let spool_bytes: u64 = spool_files.map(|file| file.unwrap().metadata().unwrap().len()).sum();
+    assert!(spool_bytes < 200 << 20, "{spool_bytes}");
     assert_eq!(stalled.drain(), 300 << 20);
 }
 
 #[test]
-fn ordered_output_larger_than_the_state_disk_waits_for_a_retry_of_the_first_task() {
-    let desk = Desk::new();
-    let first = "until $titan status | grep -q \"waiting for an earlier task\"; do sleep 0.1; done; exit 1";
+fn ordered_output_awaiting_retry_does_not_fill_state_disk() {
+    let env = TestEnv::new();
+    let first_task_script = "until $titan status | grep -q \"waiting for an earlier task\"; do sleep 0.1; done; exit 1";
     let script = format!(
         "export XDG_STATE_HOME=$PWD/small; $titan map -j2 -k --retries 1 \
-         -s 'if test {{}} = 1 && mkdir once; then {first}; fi; head -c 8M /dev/zero' ::: $(seq 30) | wc -c"
+         -s 'if test {{}} = 1 && mkdir once; then {first_task_script}; fi; head -c 8M /dev/zero' ::: $(seq 30) | wc -c"
     );
-    let Some(outcome) = desk.sh_with_small_disk("small", 150 << 20, &script) else { return };
-    assert_eq!(outcome.text().trim(), (240 << 20).to_string(), "{}", outcome.stderr);
+    let Some(output) = env.run_sh_with_small_disk("small", 150 << 20, &script) else { return };
+    assert_eq!(output.stdout_text().trim(), (240 << 20).to_string(), "{}", output.stderr);
 }
 
 #[test]
-fn a_download_waits_for_the_reader_of_attach() {
-    let _permit = Permit::acquire(1);
-    let desk = Desk::new();
-    write_cluster(&desk, &["alpha"], 2);
-    desk.sh("$titan map --detach --cluster c.toml -n0 head -c 4M /dev/zero ::: $(seq 12)").expect(0);
-    let stalled = Stalled::start(&desk, "$titan attach");
-    let saved_mib = || fs::metadata(newest(&desk).join("printed")).unwrap().len() >> 20;
-    wait_until(PATIENCE, "the download has reached its limit", || saved_mib() >= 16);
-    wait_for_counts(&desk, 12, 0);
+fn slow_reader_pauses_attach_download() {
+    let _permit = BudgetPermit::acquire(1);
+    let env = TestEnv::new();
+    write_shell_cluster(&env, &["alpha"], /* slots */ 2);
+    env.run_sh("$titan map --detach --cluster c.toml -n0 head -c 4M /dev/zero ::: $(seq 12)").assert_exit_code(0);
+    let stalled = StalledTitan::spawn(&env, "$titan attach");
+    let saved_mib = || fs::metadata(latest_batch_dir(&env).join("printed")).unwrap().len() >> 20;
+    wait_until(WAIT_TIMEOUT, "the download has reached its limit", || saved_mib() >= 16);
+    wait_for_task_counts(&env, /* completed */ 12, /* running */ 0);
     assert_eq!(saved_mib(), 16);
     assert_eq!(stalled.drain(), 48 << 20);
-    desk.wait_until_tidy();
+    env.wait_for_cleanup();
 }
 
 #[test]
-fn an_image_on_stdout_continues_after_a_stopped_attach() {
-    let _permit = Permit::acquire(1);
-    let desk = Desk::new();
-    write_cluster(&desk, &["alpha"], 1);
-    let render = "run mandelbrot --size 2048x2048 --tiles 1x8 -o -";
-    desk.run_faulty(&desk.block("7"), &format!("{render} --detach --cluster c.toml")).expect(0);
-    let mut viewer = start(&desk, "$titan attach");
-    wait_until(PATIENCE, "a part is printed", || !desk.read("stdout").is_empty());
-    viewer.signal(Signal::INT);
-    viewer.wait().expect(130);
-    desk.unblock();
-    start(&desk, "$titan attach").wait().expect(0);
-    assert!(desk.read("stdout") == desk.run(render).expect(0).stdout);
-    desk.wait_until_tidy();
+fn image_on_stdout_continues_after_interrupted_attach() {
+    let _permit = BudgetPermit::acquire(1);
+    let env = TestEnv::new();
+    write_shell_cluster(&env, &["alpha"], /* slots */ 1);
+    let render_args = "run mandelbrot --size 2048x2048 --tiles 1x8 -o -";
+    env.run_titan_with_faults(&env.blocking_fault("7"), &format!("{render_args} --detach --cluster c.toml"))
+        .assert_exit_code(0);
+    let mut viewer = spawn_titan(&env, "$titan attach");
+    wait_until(WAIT_TIMEOUT, "part of the image is printed", || !env.read("stdout").is_empty());
+    viewer.send_signal(Signal::INT);
+    viewer.wait().assert_exit_code(130);
+    env.unblock_tasks();
+    spawn_titan(&env, "$titan attach").wait().assert_exit_code(0);
+    assert!(env.read("stdout") == env.run_titan(render_args).assert_exit_code(0).stdout);
+    env.wait_for_cleanup();
 }
 
 #[test]
-fn an_image_on_stdout_continues_in_the_file_that_has_its_beginning_and_is_whole_in_any_other() {
-    let render = "run mandelbrot --size 2048x2048 --tiles 1x8 -o -";
-    let image = Desk::new().run(render).expect(0).stdout;
-    for (rest, file, prefix) in [
+fn image_on_stdout_continues_in_same_file_and_restarts_elsewhere() {
+    let render_args = "run mandelbrot --size 2048x2048 --tiles 1x8 -o -";
+    let image = TestEnv::new().run_titan(render_args).assert_exit_code(0).stdout;
+    for (resume_script, output_file, prefix) in [
         ("$titan resume >>out", "out", "first"),
         ("printf another >out; $titan resume >>out", "out", "another"),
         ("$titan resume >>other", "other", "second"),
         ("$titan resume | cat >other", "other", ""),
         ("$titan detach mandelbrot && $titan attach >>out", "out", "first"),
     ] {
-        let _permit = Permit::acquire(1);
-        let desk = Desk::new();
-        write_cluster(&desk, &["alpha"], 1);
-        desk.write("out", "first");
-        desk.write("other", "second");
-        let mut command = line(&desk, &format!("$titan {render} --cluster c.toml >>out"));
-        let mut running = Running::start(command.env("TITAN_TEST_FAULTS", desk.block("7")));
-        wait_until(PATIENCE, "a part is printed", || desk.read("out") != b"first");
-        running.signal(Signal::INT);
-        running.wait().expect(130);
-        desk.unblock();
-        desk.sh(rest).expect(0).never_says("pixels/s");
-        assert!(desk.read(file) == [prefix.as_bytes(), &image].concat(), "{rest}");
-        desk.wait_until_tidy();
+        let _permit = BudgetPermit::acquire(1);
+        let env = TestEnv::new();
+        write_shell_cluster(&env, &["alpha"], /* slots */ 1);
+        env.write("out", "first");
+        env.write("other", "second");
+        let mut command = exec_command(&env, &format!("$titan {render_args} --cluster c.toml >>out"));
+        let mut process = TestProcess::spawn(command.env("TITAN_TEST_FAULTS", env.blocking_fault("7")));
+        wait_until(WAIT_TIMEOUT, "part of the image is printed", || env.read("out") != b"first");
+        process.send_signal(Signal::INT);
+        process.wait().assert_exit_code(130);
+        env.unblock_tasks();
+        env.run_sh(resume_script).assert_exit_code(0).assert_stderr_excludes("pixels/s");
+        assert!(env.read(output_file) == [prefix.as_bytes(), &image].concat(), "{resume_script}");
+        env.wait_for_cleanup();
     }
 }
 
 #[test]
-fn a_cancelled_batch_waits_for_its_reader() {
-    let desk = Desk::new();
-    let script = format!("seq 90000; {}", task_script(&desk, 2));
-    let mut stalled = Stalled::start(&desk, &format!("$titan map -j3 -k --kill-after 1s -s '{script}' ::: 1 2 3"));
-    wait_for_counts(&desk, 2, 1);
-    let mut cancel = Running::start(&mut desk.titan("cancel map"));
-    cancel.wait_for("to cancel the batch");
-    stalled.reader.read_to_end(&mut stalled.printed).unwrap();
-    assert_same(&stalled.read_after_exit(1), &format!("{0}1\n{0}2\n", numbers(90_000)));
-    cancel.wait().expect(0);
+fn cancelled_batch_waits_for_slow_reader() {
+    let env = TestEnv::new();
+    let script = format!("seq 90000; {}", blocking_task_script(&env, /* unblocked */ 2));
+    let mut stalled = StalledTitan::spawn(&env, &format!("$titan map -j3 -k --kill-after 1s -s '{script}' ::: 1 2 3"));
+    wait_for_task_counts(&env, /* completed */ 2, /* running */ 1);
+    let mut cancel = TestProcess::spawn(&mut env.titan_command("cancel map"));
+    cancel.wait_for_stderr("to cancel the batch");
+    stalled.reader.read_to_end(&mut stalled.stdout).unwrap();
+    assert_large_text_eq(&stalled.read_after_exit(/* exit code */ 1), &format!("{0}1\n{0}2\n", seq_output(90_000)));
+    cancel.wait().assert_exit_code(0);
 }
 
 #[test]
-fn resuming_a_cancelled_batch_delivers_its_unprinted_results_and_runs_nothing() {
+fn resuming_cancelled_batch_prints_remaining_results_without_running_tasks() {
     for is_cancelled_first in [false, true] {
-        let desk = Desk::new();
-        let script = format!("echo {{}} >>begun; test {{}} != 0 || {{ {}; }}; seq {{}}", desk.blocking_script());
-        let map =
+        let env = TestEnv::new();
+        let script = format!("echo {{}} >>begun; test {{}} != 0 || {{ {}; }}; seq {{}}", env.blocking_script());
+        let map_command =
             format!("$titan map -j4 -k --joblog log --results r --kill-after 1s -s '{script}' ::: 90000 0 3 400000");
-        let stalled = Stalled::start(&desk, &map);
-        wait_for_counts(&desk, 3, 1);
-        let early = is_cancelled_first.then(|| Running::start(&mut desk.titan("cancel map")));
-        wait_for_counts(&desk, 3, usize::from(!is_cancelled_first));
-        let first = stalled.stop(Signal::TERM);
-        early.map_or_else(|| desk.run("cancel map"), Running::wait).expect(0).says("print them with: titan resume");
-        assert_same(&desk.run("logs map 4").expect(0).text(), &numbers(400_000));
-        let rest = desk.run("resume --retry-failed map").expect(1).text();
-        assert_same(&(first + &rest), &[90_000, 3, 400_000].map(numbers).concat());
-        assert_eq!(["log", "r/results.csv", "begun"].map(|name| desk.text(name).lines().count()), [4; 3]);
-        assert_eq!(desk.run("resume map").expect(1).says("CANCELLED, 3 of 4").never_says("not printed").text(), "");
-        desk.wait_until_tidy();
+        let stalled = StalledTitan::spawn(&env, &map_command);
+        wait_for_task_counts(&env, /* completed */ 3, /* running */ 1);
+        let early_cancel = is_cancelled_first.then(|| TestProcess::spawn(&mut env.titan_command("cancel map")));
+        wait_for_task_counts(&env, /* completed */ 3, /* running */ usize::from(!is_cancelled_first));
+        let before_stop = stalled.stop_with_signal(Signal::TERM);
+        early_cancel
+            .map_or_else(|| env.run_titan("cancel map"), TestProcess::wait)
+            .assert_exit_code(0)
+            .assert_stderr_contains("print them with: titan resume");
+        assert_large_text_eq(&env.run_titan("logs map 4").assert_exit_code(0).stdout_text(), &seq_output(400_000));
+        let after_resume = env.run_titan("resume --retry-failed map").assert_exit_code(1).stdout_text();
+        assert_large_text_eq(&(before_stop + &after_resume), &[90_000, 3, 400_000].map(seq_output).concat());
+        assert_eq!(["log", "r/results.csv", "begun"].map(|name| env.read_text(name).lines().count()), [4; 3]);
+        assert_eq!(
+            env.run_titan("resume map")
+                .assert_exit_code(1)
+                .assert_stderr_contains("CANCELLED, 3 of 4")
+                .assert_stderr_excludes("not printed")
+                .stdout_text(),
+            ""
+        );
+        env.wait_for_cleanup();
     }
 }
 
 #[test]
-fn continuing_a_job_log_takes_over_the_results_that_waited_for_their_turn() {
-    for (before, after, printed, runs) in [
+fn resume_from_job_log_reuses_completed_but_unprinted_results() {
+    for (prelude, extra_option, expected_stdout, expected_starts) in [
         (":", "", "2\n3\n4\n", 1),
         ("$titan cancel map", "", "2\n3\n4\n", 1),
         (":", "--detach", "2\n3\n4\n", 1),
         ("rm log", "", "1\n2\n3\n4\n", 2),
     ] {
-        let _permit = Permit::acquire(1);
-        let desk = Desk::new();
-        write_cluster(&desk, &["alpha"], 3);
-        unblock_only(&desk, "3");
-        let arguments = format!("-k --cluster c.toml --resume --joblog log -s '{}' ::: 1 2 3", task_script(&desk, 1));
-        let mut running = start(&desk, &format!("$titan map {arguments}"));
-        wait_for_counts(&desk, 2, 1);
-        running.signal(Signal::INT);
-        running.wait().expect(130);
-        desk.unblock();
-        let second = desk.sh(&format!("{before}; $titan map {after} {arguments} 4")).expect(0);
-        assert_eq!(if after.is_empty() { second } else { desk.run("attach").expect(0) }.text(), printed);
-        assert_eq!((begun(&desk)["3"], desk.text("log").matches("\talpha\t").count()), (runs, 4), "{before} {after}");
+        let _permit = BudgetPermit::acquire(1);
+        let env = TestEnv::new();
+        write_shell_cluster(&env, &["alpha"], /* slots */ 3);
+        unblock_matching_tasks(&env, "3");
+        let args = format!(
+            "-k --cluster c.toml --resume --joblog log -s '{}' ::: 1 2 3",
+            blocking_task_script(&env, /* unblocked */ 1)
+        );
+        let mut process = spawn_titan(&env, &format!("$titan map {args}"));
+        wait_for_task_counts(&env, /* completed */ 2, /* running */ 1);
+        process.send_signal(Signal::INT);
+        process.wait().assert_exit_code(130);
+        env.unblock_tasks();
+        let second_run = env.run_sh(&format!("{prelude}; $titan map {extra_option} {args} 4")).assert_exit_code(0);
+        assert_eq!(
+            if extra_option.is_empty() { second_run } else { env.run_titan("attach").assert_exit_code(0) }
+                .stdout_text(),
+            expected_stdout
+        );
+        assert_eq!(
+            (task_start_counts(&env)["3"], env.read_text("log").matches("\talpha\t").count()),
+            (expected_starts, 4),
+            "{prelude} {extra_option}"
+        );
     }
 }
 
 #[test]
-fn a_stopped_attach_says_that_its_batch_has_finished() {
-    let desk = Desk::new();
-    desk.sh("$titan map --detach seq ::: 90000 && $titan attach >/dev/null").expect(0);
-    let mut stalled = Stalled::start(&desk, "$titan attach");
-    stalled.running.signal(Signal::INT);
-    stalled.running.wait().expect(130).says("get its remaining output").never_says("still running");
+fn interrupted_attach_reports_that_batch_has_finished() {
+    let env = TestEnv::new();
+    env.run_sh("$titan map --detach seq ::: 90000 && $titan attach >/dev/null").assert_exit_code(0);
+    let mut stalled = StalledTitan::spawn(&env, "$titan attach");
+    stalled.process.send_signal(Signal::INT);
+    stalled
+        .process
+        .wait()
+        .assert_exit_code(130)
+        .assert_stderr_contains("get its remaining output")
+        .assert_stderr_excludes("still running");
 }
 
 #[test]
-fn only_attach_prints_the_stderr_of_a_task_that_finishes_before_the_batch_is_in_the_background() {
-    let desk = Desk::new();
-    let values = "echo 21; until grep -qs ^21$ batches/*/said; do sleep 0.05; done";
-    let map = format!("({values}) | $titan map --batch-dir batches --detach -s 'echo {{}} >&2'");
-    let count = |stderr: &str| stderr.lines().filter(|line| *line == "21").count();
-    assert_eq!(count(&desk.sh(&map).expect(0).stderr), 0);
-    assert_eq!(count(&desk.run("attach --batch-dir batches").expect(0).stderr), 1);
+fn stderr_written_during_detach_is_printed_only_by_attach() {
+    let env = TestEnv::new();
+    let values_script = "echo 21; until grep -qs ^21$ batches/*/said; do sleep 0.05; done";
+    let pipeline = format!("({values_script}) | $titan map --batch-dir batches --detach -s 'echo {{}} >&2'");
+    let count_task_lines = |stderr: &str| stderr.lines().filter(|line| *line == "21").count();
+    assert_eq!(count_task_lines(&env.run_sh(&pipeline).assert_exit_code(0).stderr), 0);
+    assert_eq!(count_task_lines(&env.run_titan("attach --batch-dir batches").assert_exit_code(0).stderr), 1);
 }

@@ -1,59 +1,61 @@
-//! Batches that Titan 0.3.0 stored in format 3. `tests/fixtures/format-3/generate` makes the fixtures, whose commands block until `$GO`
-//! is set.
+//! Compatibility with batches that Titan 0.3.0 stored in format 3.
+//!
+//! `tests/fixtures/format-3/generate` creates the fixtures. Their commands block unless `$GO` is set.
 
 use std::fs::{self, File};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use serde_json::Value;
-use titan_tests::test_env::{Desk, Outcome, Running};
+use titan_tests::test_env::{ProcessOutput, TestEnv, TestProcess};
 
-use super::released_batches::copy;
-use super::released_renders::relocate;
+use super::released_format_1::copy_dir;
+use super::released_format_2::rewrite_work_dir;
 
 /// A copy of a fixture's batch and working directory.
-struct Fixture {
-    desk: Desk,
-    id: String,
+struct Format3Fixture {
+    env: TestEnv,
+    batch_id: String,
     specification: Value,
 }
 
-impl Fixture {
+impl Format3Fixture {
     fn open(name: &str) -> Self {
-        let desk = Desk::new();
-        let stored = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/format-3").join(name);
-        copy(&stored.join("batches"), &desk.batches());
-        if stored.join("work").exists() {
-            copy(&stored.join("work"), &desk.path(""));
+        let env = TestEnv::new();
+        let fixture_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/format-3").join(name);
+        copy_dir(&fixture_dir.join("batches"), &env.batches_dir());
+        if fixture_dir.join("work").exists() {
+            copy_dir(&fixture_dir.join("work"), &env.path(""));
         }
-        let batch = fs::read_dir(desk.batches()).unwrap().next().unwrap().unwrap();
-        let origin = format!("/tmp/titan-format-3/{name}");
-        let specification = relocate(&batch.path().join("specification"), &origin, &desk.path(""));
-        Self { desk, id: batch.file_name().into_string().unwrap(), specification }
+        let batch_entry = fs::read_dir(env.batches_dir()).unwrap().next().unwrap().unwrap();
+        let original_work_dir = format!("/tmp/titan-format-3/{name}");
+        let specification =
+            rewrite_work_dir(&batch_entry.path().join("specification"), &original_work_dir, &env.path(""));
+        Self { env, batch_id: batch_entry.file_name().into_string().unwrap(), specification }
     }
 
     /// Runs titan with `BATCH` replaced by the batch ID.
-    fn run(&self, arguments: &str) -> Outcome {
-        Running::start(self.desk.titan(&arguments.replace("BATCH", &self.id)).env("GO", "1")).wait()
+    fn run_titan(&self, args: &str) -> ProcessOutput {
+        TestProcess::spawn(self.env.titan_command(&args.replace("BATCH", &self.batch_id)).env("GO", "1")).wait()
     }
 
-    /// Resumes the batch, and checks how many tasks it starts.
+    /// Resumes the batch, asserts how many tasks start, and returns stdout.
     #[track_caller]
-    fn resume(&self, tasks: usize) -> String {
-        let outcome = self.run("resume -v BATCH").expect(0);
-        outcome.says_times(tasks, " started on ");
-        outcome.text()
+    fn resume_expecting_starts(&self, expected_starts: usize) -> String {
+        let output = self.run_titan("resume -v BATCH").assert_exit_code(0);
+        output.assert_stderr_count(expected_starts, " started on ");
+        output.stdout_text()
     }
 
     fn task_states(&self) -> Vec<String> {
-        let rows = self.run("export --json BATCH").expect(0).json();
+        let rows = self.run_titan("export --json BATCH").assert_exit_code(0).json_lines();
         rows.iter().map(|row| row["state"].as_str().unwrap().to_owned()).collect()
     }
 }
 
 #[test]
-fn every_batch_has_its_status_tasks_events_and_report() {
-    for (name, state, completed, tasks) in [
+fn status_export_logs_and_report_read_every_fixture() {
+    for (name, state, completed_count, task_count) in [
         ("finished", "FAILED", 2, 3),
         ("map", "INTERRUPTED", 2, 4),
         ("render", "INTERRUPTED", 2, 4),
@@ -62,75 +64,88 @@ fn every_batch_has_its_status_tasks_events_and_report() {
         ("pipepart", "INTERRUPTED", 2, 4),
         ("control", "INTERRUPTED", 1, 6),
     ] {
-        let fixture = Fixture::open(name);
-        let status = fixture.run("status --json BATCH").expect(0).one_object();
-        assert!(status["state"] == state && status["tasks"]["completed"] == completed, "{name}: {status}");
-        assert_eq!(fixture.task_states().len(), tasks, "{name}");
-        assert!(fixture.run("logs BATCH").expect(0).text().contains("STARTED"), "{name}");
-        assert!(fixture.run("report -o - BATCH").expect(0).text().contains(&format!("{completed} of ")), "{name}");
+        let fixture = Format3Fixture::open(name);
+        let status = fixture.run_titan("status --json BATCH").assert_exit_code(0).single_json_object();
+        assert!(status["state"] == state && status["tasks"]["completed"] == completed_count, "{name}: {status}");
+        assert_eq!(fixture.task_states().len(), task_count, "{name}");
+        assert!(fixture.run_titan("logs BATCH").assert_exit_code(0).stdout_text().contains("STARTED"), "{name}");
+        assert!(
+            fixture
+                .run_titan("report -o - BATCH")
+                .assert_exit_code(0)
+                .stdout_text()
+                .contains(&format!("{completed_count} of ")),
+            "{name}"
+        );
     }
 }
 
 #[test]
-fn a_finished_map_keeps_its_output_and_retries_its_failed_task() {
-    let fixture = Fixture::open("finished");
+fn finished_map_retains_output_and_retries_failed_task() {
+    let fixture = Format3Fixture::open("finished");
     assert_eq!(fixture.task_states(), ["COMPLETED", "FAILED", "COMPLETED"]);
-    let logs = fixture.run("logs BATCH 3").expect(0);
-    assert_eq!(logs.says("err 3").text(), "out 3\n");
-    assert_eq!(fixture.run("resume --retry-failed BATCH").expect(0).text(), "out 2\n");
+    let logs = fixture.run_titan("logs BATCH 3").assert_exit_code(0);
+    assert_eq!(logs.assert_stderr_contains("err 3").stdout_text(), "out 3\n");
+    assert_eq!(fixture.run_titan("resume --retry-failed BATCH").assert_exit_code(0).stdout_text(), "out 2\n");
 }
 
 #[test]
-fn a_map_resumes() {
-    let fixture = Fixture::open("map");
-    assert_eq!(fixture.resume(2), "out c\nout d\n");
+fn map_resumes() {
+    let fixture = Format3Fixture::open("map");
+    assert_eq!(fixture.resume_expecting_starts(2), "out c\nout d\n");
     for value in ["a", "b", "c", "d"] {
-        assert_eq!(fixture.desk.text(&format!("{value}.txt")), format!("file {value}\n"));
+        assert_eq!(fixture.env.read_text(&format!("{value}.txt")), format!("file {value}\n"));
     }
 }
 
 #[test]
-fn a_render_resumes() {
-    let fixture = Fixture::open("render");
-    fixture.resume(2);
-    assert!(fixture.desk.read("out.png") == fixture.desk.read("expected"));
+fn render_resumes() {
+    let fixture = Format3Fixture::open("render");
+    fixture.resume_expecting_starts(2);
+    assert!(fixture.env.read("out.png") == fixture.env.read("expected"));
 }
 
 #[test]
-fn a_dag_resumes() {
-    let fixture = Fixture::open("dag");
-    fixture.resume(3);
-    assert_eq!(fixture.desk.text("all"), "1\n2\n3\n");
+fn dag_resumes() {
+    let fixture = Format3Fixture::open("dag");
+    fixture.resume_expecting_starts(3);
+    assert_eq!(fixture.env.read_text("all"), "1\n2\n3\n");
 }
 
 #[test]
-fn a_project_resumes_with_the_files_of_its_snapshot() {
-    let fixture = Fixture::open("sync");
-    fixture.desk.write("source/version", "edited later\n");
-    fixture.resume(2);
+fn project_resumes_from_stored_snapshot() {
+    let fixture = Format3Fixture::open("sync");
+    fixture.env.write("source/version", "edited later\n");
+    fixture.resume_expecting_starts(2);
     for task in 1..=3 {
-        assert_eq!(fixture.desk.text(&format!("result-{task}")), format!("{task} stored\n"));
+        assert_eq!(fixture.env.read_text(&format!("result-{task}")), format!("{task} stored\n"));
     }
 }
 
 #[test]
-fn a_split_file_resumes_at_its_next_chunk() {
-    let fixture = Fixture::open("pipepart");
-    // Titan refuses a file that was modified, and git does not keep modification times.
-    let modified = &fixture.specification["batch"]["jobs"][0]["stdin"]["file_chunk"]["version"]["modified"];
-    let (seconds, nanoseconds) = serde_json::from_value(modified.clone()).unwrap();
-    let file = File::open(fixture.desk.path("numbers")).unwrap();
+fn pipepart_resumes_at_next_chunk() {
+    let fixture = Format3Fixture::open("pipepart");
+    // Restore the recorded mtime, which Git does not preserve. Titan would otherwise reject the file as modified.
+    let mtime = &fixture.specification["batch"]["jobs"][0]["stdin"]["file_chunk"]["version"]["modified"];
+    let (seconds, nanoseconds) = serde_json::from_value(mtime.clone()).unwrap();
+    let file = File::open(fixture.env.path("numbers")).unwrap();
     file.set_modified(SystemTime::UNIX_EPOCH + Duration::new(seconds, nanoseconds)).unwrap();
-    assert_eq!(fixture.resume(2), "18 19 20 21\n22 23 24 25\n");
+    assert_eq!(fixture.resume_expecting_starts(2), "18 19 20 21\n22 23 24 25\n");
 }
 
 #[test]
-fn changes_to_a_running_batch_still_hold_after_a_resume() {
-    let fixture = Fixture::open("control");
-    let mut resumed = Running::start(fixture.desk.titan("resume").env("GO", "1"));
-    resumed.wait_for("paused");
-    assert_eq!(fixture.run("status --json BATCH").expect(0).one_object()["tasks"]["completed"], 1);
-    fixture.run("unpause BATCH").expect(0);
-    assert_eq!(resumed.wait().expect(1).says("1 task CANCELLED").text(), "out 1\nout 3\nout 5\nout 6\n");
+fn control_commands_remain_in_effect_after_resume() {
+    let fixture = Format3Fixture::open("control");
+    let mut titan = TestProcess::spawn(fixture.env.titan_command("resume").env("GO", "1"));
+    titan.wait_for_stderr("paused");
+    assert_eq!(
+        fixture.run_titan("status --json BATCH").assert_exit_code(0).single_json_object()["tasks"]["completed"],
+        1
+    );
+    fixture.run_titan("unpause BATCH").assert_exit_code(0);
+    assert_eq!(
+        titan.wait().assert_exit_code(1).assert_stderr_contains("1 task CANCELLED").stdout_text(),
+        "out 1\nout 3\nout 5\nout 6\n"
+    );
     assert_eq!(fixture.task_states(), ["COMPLETED", "COMPLETED", "COMPLETED", "CANCELLED", "COMPLETED", "COMPLETED"]);
 }

@@ -1,169 +1,199 @@
-//! Requests to a batch: with or without a viewer, and when the batch does not respond.
+//! Tests of control requests such as `titan cancel` and `titan add`, including requests to an unresponsive batch.
 
 use rustix::process::Signal;
-use titan_tests::budget::Permit;
-use titan_tests::test_env::batches::{begun, count, start, stdout};
-use titan_tests::test_env::hosts::{
-    THREE_HOSTS, attach, daemon_pids, leader, task_script, wait_for_counts, wait_for_starts, write_cluster,
+use titan_tests::budget::BudgetPermit;
+use titan_tests::test_env::batches::{count_tasks_in_state, read_stdout, spawn_titan, task_start_counts};
+use titan_tests::test_env::process::send_signal;
+use titan_tests::test_env::shell_hosts::{
+    THREE_HOSTS, blocking_task_script, daemon_pids, spawn_viewer, wait_for_leader, wait_for_started_tasks,
+    wait_for_task_counts, write_shell_cluster,
 };
-use titan_tests::test_env::running::send_signal;
-use titan_tests::test_env::{Desk, PATIENCE, Running};
+use titan_tests::test_env::{TestEnv, TestProcess, WAIT_TIMEOUT};
 use titan_tests::testbed::wait_until;
 
+const COMPLETED_TASKS: usize = 6;
+const BLOCKED_TASKS: usize = 3;
+const STARTED_TASKS: usize = 9;
 const COMPLETED_OUTPUT: &str = "1\n2\n3\n4\n5\n6\n";
-const NOTICE: &str = "yet; waiting up to 20 s";
-const WITHDRAWN: &str = "the request was withdrawn";
+const NO_RESPONSE_NOTICE: &str = "yet; waiting up to 20 s";
+const WITHDRAWN_NOTICE: &str = "the request was withdrawn";
 
-/// Starts 40 tasks, and waits until six are completed and three are blocked.
-fn start_batch(desk: &Desk) {
-    write_cluster(desk, &THREE_HOSTS, 1);
-    desk.sh(&format!("$titan map --detach -k --cluster c.toml -s '{}' ::: $(seq 40)", task_script(desk, 6))).expect(0);
-    wait_for_starts(desk, 9);
-    wait_for_counts(desk, 6, 3);
+/// Starts a detached batch of 40 tasks, and waits until six have completed and three are blocked.
+fn start_detached_batch(env: &TestEnv) {
+    write_shell_cluster(env, &THREE_HOSTS, 1);
+    env.run_sh(&format!("$titan map --detach -k --cluster c.toml -s '{}' ::: $(seq 40)", blocking_task_script(env, 6)))
+        .assert_exit_code(0);
+    wait_for_started_tasks(env, STARTED_TASKS);
+    wait_for_task_counts(env, COMPLETED_TASKS, BLOCKED_TASKS);
 }
 
 /// Cancels the batch, and unblocks its tasks so that any host that missed the request would start more of them.
-fn cancel(desk: &Desk) {
-    desk.run("cancel map").expect(0).says("CANCELLED, 6 of 40 tasks COMPLETED");
-    desk.unblock();
+fn cancel_batch(env: &TestEnv) {
+    env.run_titan("cancel map").assert_exit_code(0).assert_stderr_contains("CANCELLED, 6 of 40 tasks COMPLETED");
+    env.unblock_tasks();
 }
 
 #[track_caller]
-fn assert_cancelled(desk: &Desk) {
-    assert_eq!(desk.run("attach").expect(1).text(), COMPLETED_OUTPUT);
-    desk.wait_until_tidy();
-    assert_eq!(desk.run("status --json").expect(0).one_object()["state"], "CANCELLED");
-    assert_eq!(count(desk, "COMPLETED"), 6);
-    assert_eq!(begun(desk).into_values().collect::<Vec<_>>(), [1; 9]);
+fn assert_cancelled(env: &TestEnv) {
+    assert_eq!(env.run_titan("attach").assert_exit_code(1).stdout_text(), COMPLETED_OUTPUT);
+    env.wait_for_cleanup();
+    assert_eq!(env.run_titan("status --json").assert_exit_code(0).single_json_object()["state"], "CANCELLED");
+    assert_eq!(count_tasks_in_state(env, "COMPLETED"), COMPLETED_TASKS);
+    assert_eq!(task_start_counts(env).into_values().collect::<Vec<_>>(), [1; STARTED_TASKS]);
 }
 
 #[test]
-fn cancel_without_a_viewer_stops_the_hosts_and_keeps_their_results() {
-    let _permit = Permit::acquire(3);
-    let desk = Desk::new();
-    start_batch(&desk);
-    cancel(&desk);
-    assert_cancelled(&desk);
+fn cancel_without_viewer_stops_hosts_and_retains_results() {
+    let _permit = BudgetPermit::acquire(3);
+    let env = TestEnv::new();
+    start_detached_batch(&env);
+    cancel_batch(&env);
+    assert_cancelled(&env);
 }
 
 #[test]
-fn cancel_with_a_viewer_stops_the_hosts_and_keeps_their_results() {
-    let _permit = Permit::acquire(3);
-    let desk = Desk::new();
-    start_batch(&desk);
-    let viewer = attach(&desk);
-    wait_until(PATIENCE, "the viewer shows the results", || viewer.stdout() == COMPLETED_OUTPUT.as_bytes());
-    cancel(&desk);
-    assert_eq!(viewer.wait().expect(1).text(), COMPLETED_OUTPUT);
-    assert_cancelled(&desk);
+fn cancel_with_viewer_stops_hosts_and_retains_results() {
+    let _permit = BudgetPermit::acquire(3);
+    let env = TestEnv::new();
+    start_detached_batch(&env);
+    let viewer = spawn_viewer(&env);
+    wait_until(WAIT_TIMEOUT, "the viewer shows the results", || viewer.stdout() == COMPLETED_OUTPUT.as_bytes());
+    cancel_batch(&env);
+    assert_eq!(viewer.wait().assert_exit_code(1).stdout_text(), COMPLETED_OUTPUT);
+    assert_cancelled(&env);
 }
 
 #[test]
-fn downloading_a_batch_does_not_change_when_it_ended() {
-    let _permit = Permit::acquire(3);
-    let desk = Desk::new();
-    start_batch(&desk);
-    cancel(&desk);
-    let ended = || desk.run("status --json").expect(0).one_object()["ended"].as_str().unwrap().to_owned();
-    let on_hosts = ended();
-    desk.run("attach").expect(1);
-    assert_eq!(ended(), on_hosts);
+fn download_preserves_batch_end_time() {
+    let _permit = BudgetPermit::acquire(3);
+    let env = TestEnv::new();
+    start_detached_batch(&env);
+    cancel_batch(&env);
+    let end_time = || {
+        env.run_titan("status --json").assert_exit_code(0).single_json_object()["ended"].as_str().unwrap().to_owned()
+    };
+    let end_time_before_download = end_time();
+    env.run_titan("attach").assert_exit_code(1);
+    assert_eq!(end_time(), end_time_before_download);
 }
 
-/// Starts a command, and waits until it reports that the batch does not respond.
-fn unanswered(desk: &Desk, command: &str) -> Running {
-    let mut client = Running::start(&mut desk.titan(command));
-    client.wait_for(NOTICE);
+/// Spawns a titan command, and waits until it reports that the batch is not responding.
+fn spawn_unanswered_client(env: &TestEnv, args: &str) -> TestProcess {
+    let mut client = TestProcess::spawn(&mut env.titan_command(args));
+    client.wait_for_stderr(NO_RESPONSE_NOTICE);
     client
 }
 
-/// Sends requests to a silent batch, whose clients are interrupted, are killed or give up.
-fn abandon_requests(desk: &Desk, commands: &[&str]) {
-    let patient: Vec<Running> = commands.iter().map(|command| Running::start(&mut desk.titan(command))).collect();
-    let mut interrupted = unanswered(desk, "add map 8");
-    interrupted.signal(Signal::TERM);
-    interrupted.wait().expect(143).says("interrupted").says(WITHDRAWN);
-    let mut killed = unanswered(desk, "add map 9");
-    killed.signal(Signal::KILL);
-    killed.wait();
-    for client in patient {
-        client.wait().expect(4).says(NOTICE).says(WITHDRAWN);
+/// Sends requests to an unresponsive batch and abandons them all.
+///
+/// The clients for `commands` time out. One additional client is interrupted, and another is killed.
+fn abandon_requests(env: &TestEnv, commands: &[&str]) {
+    let timeout_clients: Vec<TestProcess> =
+        commands.iter().map(|command| TestProcess::spawn(&mut env.titan_command(command))).collect();
+    let mut interrupted_client = spawn_unanswered_client(env, "add map 8");
+    interrupted_client.send_signal(Signal::TERM);
+    interrupted_client
+        .wait()
+        .assert_exit_code(143)
+        .assert_stderr_contains("interrupted")
+        .assert_stderr_contains(WITHDRAWN_NOTICE);
+    let mut killed_client = spawn_unanswered_client(env, "add map 9");
+    killed_client.send_signal(Signal::KILL);
+    killed_client.wait();
+    for client in timeout_clients {
+        client
+            .wait()
+            .assert_exit_code(4)
+            .assert_stderr_contains(NO_RESPONSE_NOTICE)
+            .assert_stderr_contains(WITHDRAWN_NOTICE);
     }
 }
 
 #[test]
-fn requests_to_a_suspended_batch_take_effect_only_if_their_client_still_waits() {
-    let desk = Desk::new();
-    write_cluster(&desk, &["alpha"], 1);
-    let mut running = start(&desk, &format!("$titan map -k --cluster c.toml -s '{}' ::: 1", task_script(&desk, 0)));
-    wait_for_starts(&desk, 1);
-    running.signal(Signal::STOP);
+fn suspended_batch_ignores_abandoned_requests() {
+    let env = TestEnv::new();
+    write_shell_cluster(&env, &["alpha"], 1);
+    let mut titan =
+        spawn_titan(&env, &format!("$titan map -k --cluster c.toml -s '{}' ::: 1", blocking_task_script(&env, 0)));
+    wait_for_started_tasks(&env, 1);
+    titan.send_signal(Signal::STOP);
     let commands =
         ["add map 7", "cancel map", "cancel map 1", "pause map", "retry map", "host drain map alpha", "detach"];
-    abandon_requests(&desk, &commands);
-    let waiting = unanswered(&desk, "add map 2");
-    running.signal(Signal::CONT);
-    waiting.wait().expect(0);
-    desk.unblock();
-    running.wait().expect(0);
-    assert_eq!(stdout(&desk), "1\n2\n");
+    abandon_requests(&env, &commands);
+    let waiting_client = spawn_unanswered_client(&env, "add map 2");
+    titan.send_signal(Signal::CONT);
+    waiting_client.wait().assert_exit_code(0);
+    env.unblock_tasks();
+    titan.wait().assert_exit_code(0);
+    assert_eq!(read_stdout(&env), "1\n2\n");
 }
 
 #[test]
-fn requests_to_frozen_hosts_take_effect_only_if_their_client_still_waits() {
-    let desk = Desk::new();
-    write_cluster(&desk, &["alpha", "beta"], 1);
-    let script = task_script(&desk, 0);
-    desk.sh(&format!("$titan map --detach -k --cluster c.toml -S alpha -s '{script}' ::: 1")).expect(0);
-    wait_for_starts(&desk, 1);
-    let frozen = daemon_pids(&desk, &leader(&desk), "serve");
-    frozen.iter().for_each(|pid| send_signal(*pid, Signal::STOP));
-    for query in ["status", "status -f", "logs map", "batches"] {
-        let mut query = Running::start(&mut desk.titan(query));
-        query.wait_for("no response from its hosts yet");
-        query.signal(Signal::KILL);
-        query.wait();
+fn suspended_leader_ignores_abandoned_requests() {
+    let env = TestEnv::new();
+    write_shell_cluster(&env, &["alpha", "beta"], 1);
+    let script = blocking_task_script(&env, 0);
+    env.run_sh(&format!("$titan map --detach -k --cluster c.toml -S alpha -s '{script}' ::: 1")).assert_exit_code(0);
+    wait_for_started_tasks(&env, 1);
+    let leader_pids = daemon_pids(&env, &wait_for_leader(&env), "serve");
+    leader_pids.iter().for_each(|pid| send_signal(*pid, Signal::STOP));
+    for args in ["status", "status -f", "logs map", "batches"] {
+        let mut client = TestProcess::spawn(&mut env.titan_command(args));
+        client.wait_for_stderr("no response from its hosts yet");
+        client.send_signal(Signal::KILL);
+        client.wait();
     }
-    abandon_requests(&desk, &["add map 7", "cancel map", "host add map beta"]);
-    let waiting = unanswered(&desk, "add map 2");
-    frozen.iter().for_each(|pid| send_signal(*pid, Signal::CONT));
-    waiting.wait().expect(0);
-    desk.unblock();
-    assert_eq!(desk.run("attach").expect(0).text(), "1\n2\n");
-    desk.wait_until_tidy();
+    abandon_requests(&env, &["add map 7", "cancel map", "host add map beta"]);
+    let waiting_client = spawn_unanswered_client(&env, "add map 2");
+    leader_pids.iter().for_each(|pid| send_signal(*pid, Signal::CONT));
+    waiting_client.wait().assert_exit_code(0);
+    env.unblock_tasks();
+    assert_eq!(env.run_titan("attach").assert_exit_code(0).stdout_text(), "1\n2\n");
+    env.wait_for_cleanup();
 }
 
 #[test]
-fn a_client_that_is_interrupted_before_the_commit_says_that_the_outcome_is_unknown() {
-    let desk = Desk::new();
-    let syncs = desk.write("syncs", "");
-    let mut map = desk.line(&format!("exec $titan map -j1 -k -s '{}' ::: 1", task_script(&desk, 0)));
-    map.env("TITAN_TEST_FAULTS", format!("block-thread:journal:{}", syncs.display())).env("TITAN_LOG", "info");
-    let mut running = Running::start(&mut map);
-    wait_for_starts(&desk, 1);
-    std::fs::remove_file(syncs).unwrap();
-    let mut client = unanswered(&desk, "add map 2");
-    running.wait_for("the user has added values");
-    client.signal(Signal::TERM);
-    client.wait().expect(143).says("may or may not take effect").says("titan logs").never_says(WITHDRAWN);
-    desk.write("syncs", "");
-    desk.unblock();
-    assert_eq!(running.wait().expect(0).text(), "1\n2\n");
+fn client_interrupted_before_commit_reports_unknown_outcome() {
+    let env = TestEnv::new();
+    let sync_gate = env.write("syncs", "");
+    let mut command = env.sh_command(&format!("exec $titan map -j1 -k -s '{}' ::: 1", blocking_task_script(&env, 0)));
+    command.env("TITAN_TEST_FAULTS", format!("block-thread:journal:{}", sync_gate.display())).env("TITAN_LOG", "info");
+    let mut titan = TestProcess::spawn(&mut command);
+    wait_for_started_tasks(&env, 1);
+    // The journal thread blocks while this file is missing, so the request cannot be committed.
+    std::fs::remove_file(sync_gate).unwrap();
+    let mut client = spawn_unanswered_client(&env, "add map 2");
+    titan.wait_for_stderr("the user has added values");
+    client.send_signal(Signal::TERM);
+    client
+        .wait()
+        .assert_exit_code(143)
+        .assert_stderr_contains("may or may not take effect")
+        .assert_stderr_contains("titan logs")
+        .assert_stderr_excludes(WITHDRAWN_NOTICE);
+    env.write("syncs", "");
+    env.unblock_tasks();
+    assert_eq!(titan.wait().assert_exit_code(0).stdout_text(), "1\n2\n");
 }
 
 #[test]
-fn a_detach_gives_up_if_the_batch_is_suspended_while_it_drains() {
-    let desk = Desk::new();
-    write_cluster(&desk, &["alpha", "local"], 1);
-    let mut running = start(&desk, &format!("$titan map -k --cluster c.toml -s '{}' ::: 1 2", task_script(&desk, 0)));
-    wait_for_counts(&desk, 0, 2);
-    let mut detach = Running::start(&mut desk.titan("detach"));
-    detach.wait_for("cannot take over tasks");
-    running.signal(Signal::STOP);
-    detach.wait().expect(4).says(NOTICE).says(WITHDRAWN);
-    running.signal(Signal::CONT);
-    desk.unblock();
-    running.wait().expect(0);
-    assert_eq!(stdout(&desk), "1\n2\n");
-    desk.wait_until_tidy();
+fn detach_times_out_if_batch_is_suspended_while_draining() {
+    let env = TestEnv::new();
+    write_shell_cluster(&env, &["alpha", "local"], 1);
+    let mut titan =
+        spawn_titan(&env, &format!("$titan map -k --cluster c.toml -s '{}' ::: 1 2", blocking_task_script(&env, 0)));
+    wait_for_task_counts(&env, 0, 2);
+    let mut detach_client = TestProcess::spawn(&mut env.titan_command("detach"));
+    detach_client.wait_for_stderr("cannot take over tasks");
+    titan.send_signal(Signal::STOP);
+    detach_client
+        .wait()
+        .assert_exit_code(4)
+        .assert_stderr_contains(NO_RESPONSE_NOTICE)
+        .assert_stderr_contains(WITHDRAWN_NOTICE);
+    titan.send_signal(Signal::CONT);
+    env.unblock_tasks();
+    titan.wait().assert_exit_code(0);
+    assert_eq!(read_stdout(&env), "1\n2\n");
+    env.wait_for_cleanup();
 }

@@ -1,280 +1,298 @@
-//! Batches that are gone on with after SIGKILL, after Ctrl-C, and after failures.
+//! Tests of `titan resume` after SIGKILL, Ctrl-C and task failures.
 
 use std::fs;
 use std::path::PathBuf;
 
 use rustix::process::Signal;
-use titan_tests::test_env::batches::{begun, count, id, kill, line, newest, start, states, stdout, waiting};
-use titan_tests::test_env::{Desk, PATIENCE, Running};
+use titan_tests::test_env::batches::{
+    blocking_map_script, count_tasks_in_state, exec_command, kill_titan, latest_batch_dir, latest_batch_id,
+    read_stdout, spawn_titan, task_start_counts, task_states,
+};
+use titan_tests::test_env::{TestEnv, TestProcess, WAIT_TIMEOUT};
 use titan_tests::testbed::wait::wait_until;
 
 #[test]
-fn a_killed_titan_is_gone_on_with_and_what_was_completed_is_not_run_again() {
-    let desk = Desk::new();
-    let running = start(&desk, &waiting(&desk, "-k", 4, "::: 1 2 3 4 5 6 7 8"));
-    wait_until(PATIENCE, "four are done", || stdout(&desk).lines().count() == 4);
-    wait_until(PATIENCE, "others run", || begun(&desk).len() == 6);
-    kill(running);
-    let before = states(&desk);
-    desk.write("go", "");
-    // A batch can be gone on with from any folder.
-    let elsewhere = desk.path("elsewhere");
-    fs::create_dir(&elsewhere).unwrap();
-    let out = fs::File::options().append(true).open(desk.path("stdout")).unwrap();
-    Running::start_with_stdout(line(&desk, "$titan resume").current_dir(elsewhere), out).wait().expect(0);
+fn resume_after_kill_skips_completed_tasks() {
+    let env = TestEnv::new();
+    let titan = spawn_titan(&env, &blocking_map_script(&env, "-k", 4, "::: 1 2 3 4 5 6 7 8"));
+    wait_until(WAIT_TIMEOUT, "four tasks have completed", || read_stdout(&env).lines().count() == 4);
+    wait_until(WAIT_TIMEOUT, "two more tasks have started", || task_start_counts(&env).len() == 6);
+    kill_titan(titan);
+    let states_at_kill = task_states(&env);
+    env.write("go", "");
+    // A batch can be resumed from any directory.
+    let other_dir = env.path("elsewhere");
+    fs::create_dir(&other_dir).unwrap();
+    let stdout_file = fs::File::options().append(true).open(env.path("stdout")).unwrap();
+    TestProcess::spawn_with_stdout(exec_command(&env, "$titan resume").current_dir(other_dir), stdout_file)
+        .wait()
+        .assert_exit_code(0);
     let expected: String = (1..=8).map(|number| format!("out {number}\n")).collect();
-    assert_eq!(stdout(&desk), expected);
+    assert_eq!(read_stdout(&env), expected);
     for number in 1..=8 {
-        assert_eq!(desk.read(&format!("{number}.txt")), format!("{number}\n").as_bytes());
+        assert_eq!(env.read(&format!("{number}.txt")), format!("{number}\n").as_bytes());
     }
-    let begun = begun(&desk);
-    for (task, state) in before {
-        assert!(state != "COMPLETED" || begun[&task] == 1, "task {task} has begun {} times", begun[&task]);
+    let start_counts = task_start_counts(&env);
+    for (task, state) in states_at_kill {
+        assert!(state != "COMPLETED" || start_counts[&task] == 1, "task {task} started {} times", start_counts[&task]);
     }
-    assert_eq!(count(&desk, "COMPLETED"), 8);
-    desk.wait_until_tidy();
+    assert_eq!(count_tasks_in_state(&env, "COMPLETED"), 8);
+    env.wait_for_cleanup();
 }
 
 #[test]
-fn titan_may_be_killed_at_any_moment_and_as_often_as_somebody_likes() {
-    let desk = Desk::new();
+fn each_task_runs_once_despite_repeated_kills() {
+    let env = TestEnv::new();
     let values: Vec<String> = (1..=40).map(|number| number.to_string()).collect();
-    let noted = desk.path("ran");
+    let run_log_path = env.path("ran");
     // Task N waits for the file allow/N, which lets the test spread the kills over the batch.
-    let wait = format!("until test -e {}/{{}}; do sleep 0.01; done", desk.path("allow").display());
-    let script = format!("echo {{}} >>{}; {wait}; echo out {{}}; echo {{}} > {{}}.txt", noted.display());
-    let first = format!("$titan map -v -k -j2 -o '{{}}.txt' -s '{script}' ::: {}", values.join(" "));
-    let allow = |count: usize| (1..=count).for_each(|task| drop(desk.write(&format!("allow/{task}"), "")));
-    let mut running = start(&desk, &first);
-    for life in 1..=10 {
-        // The kill hits titan while it connects, adopts, or receives results.
-        allow(3 * life);
-        match life % 3 {
-            0 => running.wait_for("titan: "),
-            1 => running.wait_for(": connected in "),
-            _ => running.wait_for(": done in "),
+    let wait_script = format!("until test -e {}/{{}}; do sleep 0.01; done", env.path("allow").display());
+    let script = format!("echo {{}} >>{}; {wait_script}; echo out {{}}; echo {{}} > {{}}.txt", run_log_path.display());
+    let map_script = format!("$titan map -v -k -j2 -o '{{}}.txt' -s '{script}' ::: {}", values.join(" "));
+    let unblock_up_to = |count: usize| (1..=count).for_each(|task| drop(env.write(&format!("allow/{task}"), "")));
+    let mut titan = spawn_titan(&env, &map_script);
+    for round in 1..=10 {
+        // Vary the moment of the kill: while titan connects, adopts running attempts, or receives results.
+        unblock_up_to(3 * round);
+        match round % 3 {
+            0 => titan.wait_for_stderr("titan: "),
+            1 => titan.wait_for_stderr(": connected in "),
+            _ => titan.wait_for_stderr(": done in "),
         }
-        kill(running);
-        running = start(&desk, "$titan resume -v");
+        kill_titan(titan);
+        titan = spawn_titan(&env, "$titan resume -v");
     }
-    allow(values.len());
-    running.wait().expect(0);
+    unblock_up_to(values.len());
+    titan.wait().assert_exit_code(0);
     for number in &values {
-        assert_eq!(desk.read(&format!("{number}.txt")), format!("{number}\n").as_bytes());
+        assert_eq!(env.read(&format!("{number}.txt")), format!("{number}\n").as_bytes());
     }
-    let mut ran: Vec<usize> = desk.text("ran").lines().map(|number| number.parse().unwrap()).collect();
-    ran.sort_unstable();
-    assert!(ran.iter().copied().eq(1..=40), "each runs once: {ran:?}");
-    // Only lines that were being printed when titan was killed may be there twice.
-    let mut lines: Vec<String> = stdout(&desk).lines().map(str::to_owned).collect();
-    let repeated = lines.len() - values.len();
-    assert!(repeated <= 10, "{repeated} lines were printed again");
+    let mut executed_tasks: Vec<usize> = env.read_text("ran").lines().map(|number| number.parse().unwrap()).collect();
+    executed_tasks.sort_unstable();
+    assert!(executed_tasks.iter().copied().eq(1..=40), "each task must run once: {executed_tasks:?}");
+    // A line may be duplicated only if titan was killed while printing it.
+    let mut lines: Vec<String> = read_stdout(&env).lines().map(str::to_owned).collect();
+    let duplicate_count = lines.len() - values.len();
+    assert!(duplicate_count <= 10, "{duplicate_count} lines were printed again");
     lines.dedup();
     assert_eq!(lines, values.iter().map(|number| format!("out {number}")).collect::<Vec<_>>());
-    assert_eq!(count(&desk, "COMPLETED"), 40);
-    desk.wait_until_tidy();
+    assert_eq!(count_tasks_in_state(&env, "COMPLETED"), 40);
+    env.wait_for_cleanup();
 }
 
 #[test]
-fn a_command_whose_first_output_the_disk_has_lost_runs_again_and_no_other() {
-    let desk = Desk::new();
-    // An agent resends output that titan has not acknowledged, so deleting that would lose nothing. Task 3 fails once the output
-    // is stored: the message that starts its retry acknowledges everything that titan received before.
-    let probe = "until test -e stored; do sleep 0.02; done; mkdir failed 2>&- && exit 1; touch acknowledged; exit";
-    let blocked = "echo {} >>ran; echo {}; while ! test -e go; do sleep 0.02; done; echo {}";
-    let script = format!("if test {{}} = 3; then {probe}; fi; {blocked}");
-    let running = start(&desk, &format!("$titan map -k -j3 --retries 1 -s '{script}' ::: 1 2 3"));
-    let parts = || {
-        let files = fs::read_dir(newest(&desk).join("spool")).into_iter().flatten().flatten();
-        files.map(|entry| entry.path()).filter(|path| fs::metadata(path).is_ok_and(|data| data.len() > 0))
+fn resume_reruns_only_task_with_lost_spool_file() {
+    let env = TestEnv::new();
+    // An agent resends unacknowledged output, so the test must wait for an acknowledgment before it deletes a spool
+    // file. To force one, task 3 fails once the output is stored. The message that starts its retry acknowledges
+    // everything that titan has received so far.
+    let ack_probe = "until test -e stored; do sleep 0.02; done; mkdir failed 2>&- && exit 1; touch acknowledged; exit";
+    let blocking_script = "echo {} >>ran; echo {}; while ! test -e go; do sleep 0.02; done; echo {}";
+    let script = format!("if test {{}} = 3; then {ack_probe}; fi; {blocking_script}");
+    let titan = spawn_titan(&env, &format!("$titan map -k -j3 --retries 1 -s '{script}' ::: 1 2 3"));
+    let spool_files = || {
+        let files = fs::read_dir(latest_batch_dir(&env).join("spool")).into_iter().flatten().flatten();
+        files.map(|entry| entry.path()).filter(|path| fs::metadata(path).is_ok_and(|metadata| metadata.len() > 0))
     };
-    wait_until(PATIENCE, "both have printed something", || desk.path("ran").exists() && parts().count() == 2);
-    let lost = parts().next().unwrap();
-    desk.write("stored", "");
-    wait_until(PATIENCE, "the output is acknowledged", || desk.path("acknowledged").exists());
-    kill(running);
-    fs::remove_file(lost).unwrap();
-    let running = start(&desk, "$titan resume");
-    wait_until(PATIENCE, "one runs again", || desk.text("ran").lines().count() == 3);
-    desk.write("go", "");
-    running.wait().expect(0);
-    assert_eq!(stdout(&desk), "1\n1\n2\n2\n");
-    assert_eq!(desk.text("ran").lines().count(), 3);
-    desk.wait_until_tidy();
-}
-
-#[test]
-fn a_task_that_says_nothing_at_its_second_try_has_said_nothing() {
-    let desk = Desk::new();
-    let script = "test -e mended || { echo broken; echo {} >&2; exit 1; }";
-    start(&desk, &format!("$titan map --json -s '{script}' ::: 1")).wait().expect(1);
-    desk.write("mended", "");
-    let outcome = desk.run("resume --retry-failed --json").expect(0);
-    assert_eq!((outcome.json()[0]["stdout"].as_str(), outcome.json()[0]["stderr"].as_str()), (Some(""), Some("")));
-    // The second try is interrupted, and begins again.
-    let script = "echo {} >>tries; test -e go && exit; test $(wc -l <tries) = 1 || sleep 100; echo broken; exit 1";
-    let mut running = start(&desk, &format!("$titan map --retries 1 --lease 0 -s '{script}' ::: 1"));
-    wait_until(PATIENCE, "it is tried again", || {
-        desk.path("tries").exists() && desk.text("tries").lines().count() == 2
+    wait_until(WAIT_TIMEOUT, "tasks 1 and 2 have spooled output", || {
+        env.path("ran").exists() && spool_files().count() == 2
     });
-    running.signal(Signal::INT);
-    running.wait().expect(130);
-    desk.write("go", "");
-    assert_eq!(desk.run("resume").expect(0).text(), "");
-    desk.wait_until_tidy();
+    let lost_file = spool_files().next().unwrap();
+    env.write("stored", "");
+    wait_until(WAIT_TIMEOUT, "the output is acknowledged", || env.path("acknowledged").exists());
+    kill_titan(titan);
+    fs::remove_file(lost_file).unwrap();
+    let titan = spawn_titan(&env, "$titan resume");
+    wait_until(WAIT_TIMEOUT, "one task has restarted", || env.read_text("ran").lines().count() == 3);
+    env.write("go", "");
+    titan.wait().assert_exit_code(0);
+    assert_eq!(read_stdout(&env), "1\n1\n2\n2\n");
+    assert_eq!(env.read_text("ran").lines().count(), 3);
+    env.wait_for_cleanup();
 }
 
 #[test]
-fn what_ctrl_c_stopped_waits_again_and_what_failed_only_if_that_is_asked_for() {
-    let desk = Desk::new();
+fn silent_retry_discards_output_of_earlier_attempt() {
+    let env = TestEnv::new();
+    let script = "test -e mended || { echo broken; echo {} >&2; exit 1; }";
+    spawn_titan(&env, &format!("$titan map --json -s '{script}' ::: 1")).wait().assert_exit_code(1);
+    env.write("mended", "");
+    let output = env.run_titan("resume --retry-failed --json").assert_exit_code(0);
+    assert_eq!(
+        (output.json_lines()[0]["stdout"].as_str(), output.json_lines()[0]["stderr"].as_str()),
+        (Some(""), Some(""))
+    );
+    // The same holds if the retry is interrupted and then resumed.
+    let script = "echo {} >>tries; test -e go && exit; test $(wc -l <tries) = 1 || sleep 100; echo broken; exit 1";
+    let mut titan = spawn_titan(&env, &format!("$titan map --retries 1 --lease 0 -s '{script}' ::: 1"));
+    wait_until(WAIT_TIMEOUT, "the retry has started", || {
+        env.path("tries").exists() && env.read_text("tries").lines().count() == 2
+    });
+    titan.send_signal(Signal::INT);
+    titan.wait().assert_exit_code(130);
+    env.write("go", "");
+    assert_eq!(env.run_titan("resume").assert_exit_code(0).stdout_text(), "");
+    env.wait_for_cleanup();
+}
+
+#[test]
+fn resume_reruns_interrupted_tasks_but_not_failed_tasks() {
+    let env = TestEnv::new();
     let script =
         "test -e fixed || test {} != 2 || exit 3; test {} -lt 3 || while ! test -e go; do sleep 0.02; done; echo {}";
-    let mut running = start(&desk, &format!("$titan map -v -j4 --lease 0 -s '{script}' ::: 1 2 3 4"));
-    running.wait_for("task 1 on localhost: done");
-    running.wait_for("task 2 on localhost: exit 3");
-    running.wait_for("task 4 started");
-    running.signal(Signal::INT);
-    running.wait().expect(130).assert_interrupted("1 of 4");
-    assert_eq!(states(&desk).into_values().collect::<Vec<_>>(), ["COMPLETED", "FAILED", "CANCELLED", "CANCELLED"]);
-    desk.write("go", "");
-    desk.write("fixed", "");
-    start(&desk, "$titan resume").wait().expect(1).says("1 task FAILED on localhost: exit 3");
-    assert_eq!(count(&desk, "COMPLETED"), 3);
-    // The batch is over, and `titan resume` says so.
-    let outcome = start(&desk, "$titan resume").wait().expect(1);
+    let mut titan = spawn_titan(&env, &format!("$titan map -v -j4 --lease 0 -s '{script}' ::: 1 2 3 4"));
+    titan.wait_for_stderr("task 1 on localhost: done");
+    titan.wait_for_stderr("task 2 on localhost: exit 3");
+    titan.wait_for_stderr("task 4 started");
+    titan.send_signal(Signal::INT);
+    titan.wait().assert_exit_code(130).assert_interrupted("1 of 4");
+    assert_eq!(task_states(&env).into_values().collect::<Vec<_>>(), ["COMPLETED", "FAILED", "CANCELLED", "CANCELLED"]);
+    env.write("go", "");
+    env.write("fixed", "");
+    spawn_titan(&env, "$titan resume")
+        .wait()
+        .assert_exit_code(1)
+        .assert_stderr_contains("1 task FAILED on localhost: exit 3");
+    assert_eq!(count_tasks_in_state(&env, "COMPLETED"), 3);
+    // Resuming a finished batch only reports its final state.
+    let output = spawn_titan(&env, "$titan resume").wait().assert_exit_code(1);
     assert!(
-        outcome.stderr.contains(
+        output.stderr.contains(
             "has finished: FAILED, 3 of 4 tasks COMPLETED, 1 FAILED (retry with: titan resume --retry-failed "
         )
     );
-    start(&desk, &format!("$titan resume --retry-failed {}", id(&desk))).wait().expect(0);
-    assert_eq!(count(&desk, "COMPLETED"), 4);
-    let mut lines: Vec<_> = stdout(&desk).lines().map(str::to_owned).collect();
+    spawn_titan(&env, &format!("$titan resume --retry-failed {}", latest_batch_id(&env))).wait().assert_exit_code(0);
+    assert_eq!(count_tasks_in_state(&env, "COMPLETED"), 4);
+    let mut lines: Vec<_> = read_stdout(&env).lines().map(str::to_owned).collect();
     lines.sort();
     assert_eq!(lines, ["1", "2", "3", "4"]);
-    start(&desk, "$titan resume").wait().expect(0);
-    desk.wait_until_tidy();
+    spawn_titan(&env, "$titan resume").wait().assert_exit_code(0);
+    env.wait_for_cleanup();
 }
 
 #[test]
-fn a_picture_is_gone_on_with_and_is_the_same() {
-    const PICTURE: &str = "run mandelbrot --size 64x64 --tiles 4x4 --iterations 200 --lease 0";
-    let desk = Desk::new();
-    desk.run(&format!("{PICTURE} -o whole.png")).expect(0);
-    let running = desk.start_faulty("block:7..", &format!("{PICTURE} -v -o out.png -j 2"));
-    wait_until(PATIENCE, "seven are done", || count(&desk, "COMPLETED") == 7);
-    kill(running);
-    let done = count(&desk, "COMPLETED");
-    assert_eq!(done, 7);
-    let outcome = desk.run("resume -v").expect(0);
-    outcome.says_times(16 - done, " started on ");
-    outcome.says(&format!("{done} of 16 done"));
-    assert!(desk.read("out.png") == desk.read("whole.png"));
-    desk.wait_until_tidy();
+fn resumed_render_produces_identical_image() {
+    const RENDER_ARGS: &str = "run mandelbrot --size 64x64 --tiles 4x4 --iterations 200 --lease 0";
+    let env = TestEnv::new();
+    env.run_titan(&format!("{RENDER_ARGS} -o whole.png")).assert_exit_code(0);
+    let titan = env.spawn_titan_with_faults("block:7..", &format!("{RENDER_ARGS} -v -o out.png -j 2"));
+    wait_until(WAIT_TIMEOUT, "seven tiles have completed", || count_tasks_in_state(&env, "COMPLETED") == 7);
+    kill_titan(titan);
+    let completed_count = count_tasks_in_state(&env, "COMPLETED");
+    assert_eq!(completed_count, 7);
+    let output = env.run_titan("resume -v").assert_exit_code(0);
+    output.assert_stderr_count(16 - completed_count, " started on ");
+    output.assert_stderr_contains(&format!("{completed_count} of 16 done"));
+    assert!(env.read("out.png") == env.read("whole.png"));
+    env.wait_for_cleanup();
 }
 
 #[test]
-fn tiles_that_are_being_computed_when_titan_is_killed_are_computed_once() {
-    const PICTURE: &str = "run mandelbrot --size 64x64 --tiles 4x4 --iterations 200";
-    let desk = Desk::new();
-    desk.run(&format!("{PICTURE} -o whole.png")).expect(0);
-    let mut running = desk.start_faulty(&desk.block("7.."), &format!("{PICTURE} -v -o out.png -j 2"));
-    running.wait_for("task 7 started");
-    running.wait_for("task 8 started");
-    wait_until(PATIENCE, "all before them are done", || count(&desk, "COMPLETED") == 7);
-    kill(running);
-    let mut resumed = Running::start(&mut desk.titan("resume -v"));
-    resumed.wait_for_times(2, "is still running on");
-    desk.unblock();
-    let outcome = resumed.wait().expect(0);
+fn resume_adopts_running_tiles() {
+    const RENDER_ARGS: &str = "run mandelbrot --size 64x64 --tiles 4x4 --iterations 200";
+    let env = TestEnv::new();
+    env.run_titan(&format!("{RENDER_ARGS} -o whole.png")).assert_exit_code(0);
+    let mut titan =
+        env.spawn_titan_with_faults(&env.blocking_fault("7.."), &format!("{RENDER_ARGS} -v -o out.png -j 2"));
+    titan.wait_for_stderr("task 7 started");
+    titan.wait_for_stderr("task 8 started");
+    wait_until(WAIT_TIMEOUT, "tiles 0 to 6 have completed", || count_tasks_in_state(&env, "COMPLETED") == 7);
+    kill_titan(titan);
+    let mut resumed_titan = TestProcess::spawn(&mut env.titan_command("resume -v"));
+    resumed_titan.wait_for_stderr_count(2, "is still running on");
+    env.unblock_tasks();
+    let output = resumed_titan.wait().assert_exit_code(0);
     for task in [7, 8] {
-        outcome.says(&format!("task {task} is still running on localhost"));
-        outcome.never_says(&format!("task {task} started"));
+        output.assert_stderr_contains(&format!("task {task} is still running on localhost"));
+        output.assert_stderr_excludes(&format!("task {task} started"));
     }
-    outcome.says_times(7, " started on ");
-    assert!(desk.read("out.png") == desk.read("whole.png"));
-    desk.wait_until_tidy();
+    output.assert_stderr_count(7, " started on ");
+    assert!(env.read("out.png") == env.read("whole.png"));
+    env.wait_for_cleanup();
 }
 
 #[test]
-fn a_tile_that_the_disk_has_lost_is_computed_again() {
-    let desk = Desk::new();
-    let batch = killed_with_tiles(&desk, "512x512");
-    // A power cut can leave a file that was renamed and never synced: it is there, and empty.
-    let tile = batch.join("spool/0.0");
-    assert!(fs::metadata(&tile).unwrap().len() > 0);
-    fs::write(&tile, "").unwrap();
-    let outcome = desk.run("resume -v").expect(0);
-    outcome.says("task 0 started on localhost");
-    outcome.never_says("task 1 started on localhost");
-    assert!(desk.read("out.png") == desk.read("whole.png"));
-    desk.wait_until_tidy();
+fn resume_recomputes_tile_with_truncated_spool_file() {
+    let env = TestEnv::new();
+    let batch_dir = kill_partial_render(&env, "512x512");
+    // Simulate a power failure, which can leave a file empty if it was renamed but never synced.
+    let tile_path = batch_dir.join("spool/0.0");
+    assert!(fs::metadata(&tile_path).unwrap().len() > 0);
+    fs::write(&tile_path, "").unwrap();
+    let output = env.run_titan("resume -v").assert_exit_code(0);
+    output.assert_stderr_contains("task 0 started on localhost");
+    output.assert_stderr_excludes("task 1 started on localhost");
+    assert!(env.read("out.png") == env.read("whole.png"));
+    env.wait_for_cleanup();
 }
 
 #[test]
-fn small_tiles_at_the_end_of_their_file_that_the_disk_has_lost_are_computed_again() {
-    let desk = Desk::new();
-    let tiles = killed_with_tiles(&desk, "64x64").join("kept/pack-1");
-    let there = fs::read(&tiles).unwrap();
-    fs::write(&tiles, &there[..there.len() / 2]).unwrap();
-    let outcome = desk.run("resume -v").expect(0);
-    let computed = outcome.stderr.matches(" started on localhost").count();
-    assert!((16 - 7 + 1..16).contains(&computed), "{}", outcome.stderr);
-    assert!(desk.read("out.png") == desk.read("whole.png"));
-    desk.wait_until_tidy();
+fn resume_recomputes_tiles_lost_from_truncated_pack_file() {
+    let env = TestEnv::new();
+    let pack_path = kill_partial_render(&env, "64x64").join("kept/pack-1");
+    let pack_bytes = fs::read(&pack_path).unwrap();
+    fs::write(&pack_path, &pack_bytes[..pack_bytes.len() / 2]).unwrap();
+    let output = env.run_titan("resume -v").assert_exit_code(0);
+    let computed_count = output.stderr.matches(" started on localhost").count();
+    assert!((16 - 7 + 1..16).contains(&computed_count), "{}", output.stderr);
+    assert!(env.read("out.png") == env.read("whole.png"));
+    env.wait_for_cleanup();
 }
 
-/// Kills a titan when seven of the 16 tiles of its picture are there. Returns the batch's directory.
-fn killed_with_tiles(desk: &Desk, size: &str) -> PathBuf {
-    let picture = format!("run mandelbrot --size {size} --tiles 4x4 --iterations 200 --lease 0");
-    desk.run(&format!("{picture} -o whole.png")).expect(0);
-    let mut running = desk.start_faulty(&desk.block("7.."), &format!("{picture} -v -o out.png -j 2"));
-    running.wait_for("task 7 started");
-    running.wait_for("task 8 started");
-    wait_until(PATIENCE, "all before them are done", || count(desk, "COMPLETED") >= 7);
-    kill(running);
-    newest(desk)
+/// Starts a render and kills titan after 7 of the 16 tiles have completed. Returns the batch directory.
+///
+/// Also writes the expected image to `whole.png`.
+fn kill_partial_render(env: &TestEnv, size: &str) -> PathBuf {
+    let render_args = format!("run mandelbrot --size {size} --tiles 4x4 --iterations 200 --lease 0");
+    env.run_titan(&format!("{render_args} -o whole.png")).assert_exit_code(0);
+    let mut titan =
+        env.spawn_titan_with_faults(&env.blocking_fault("7.."), &format!("{render_args} -v -o out.png -j 2"));
+    titan.wait_for_stderr("task 7 started");
+    titan.wait_for_stderr("task 8 started");
+    wait_until(WAIT_TIMEOUT, "tiles 0 to 6 have completed", || count_tasks_in_state(env, "COMPLETED") >= 7);
+    kill_titan(titan);
+    latest_batch_dir(env)
 }
 
 #[test]
-fn commands_that_run_when_titan_is_killed_go_on_and_lose_nothing_of_what_they_print() {
-    let desk = Desk::new();
-    // Task 1 prints before titan dies and after the next titan is there. Task 2 ends while nobody listens. Task 3 waits
-    // its turn.
+fn running_commands_survive_kill_without_losing_output() {
+    let env = TestEnv::new();
+    // Task 1 prints both before the kill and after the resume. Task 2 finishes while titan is not running. Task 3 is
+    // still queued at the time of the kill.
     let script = "echo {} >> begun; echo {} first; until test -e after{}; do sleep 0.02; done; seq {}00000 {}20000; echo {} last";
-    let mut running = start(&desk, &format!("$titan map -v -k -j2 -s '{script}' ::: 1 2 3"));
-    running.wait_for("task 1 started");
-    running.wait_for("task 2 started");
-    wait_until(PATIENCE, "both have begun", || begun(&desk).len() == 2);
-    kill(running);
-    desk.write("after2", "");
-    desk.write("after3", "");
-    let mut running = start(&desk, "$titan resume -v");
-    running.wait_for("task 1 is still running on localhost");
-    running.wait_for("task 2 on localhost: done");
-    desk.write("after1", "");
-    let outcome = running.wait().expect(0);
-    // Task 3 waited at the agent, which may have begun it before the second titan was there.
-    assert!(outcome.stderr.matches(" started on ").count() <= 1, "{}", outcome.stderr);
-    assert_eq!(begun(&desk).into_values().collect::<Vec<_>>(), [1, 1, 1]);
-    let told = |task: usize| {
+    let mut titan = spawn_titan(&env, &format!("$titan map -v -k -j2 -s '{script}' ::: 1 2 3"));
+    titan.wait_for_stderr("task 1 started");
+    titan.wait_for_stderr("task 2 started");
+    wait_until(WAIT_TIMEOUT, "tasks 1 and 2 have started", || task_start_counts(&env).len() == 2);
+    kill_titan(titan);
+    env.write("after2", "");
+    env.write("after3", "");
+    let mut titan = spawn_titan(&env, "$titan resume -v");
+    titan.wait_for_stderr("task 1 is still running on localhost");
+    titan.wait_for_stderr("task 2 on localhost: done");
+    env.write("after1", "");
+    let output = titan.wait().assert_exit_code(0);
+    // Task 3 was queued on the agent, which may have started it before the resumed titan connected.
+    assert!(output.stderr.matches(" started on ").count() <= 1, "{}", output.stderr);
+    assert_eq!(task_start_counts(&env).into_values().collect::<Vec<_>>(), [1, 1, 1]);
+    let expected_stdout = |task: usize| {
         let numbers = (task * 100_000..=task * 100_000 + 20_000).map(|number| format!("{number}\n"));
         format!("{task} first\n{}{task} last\n", numbers.collect::<String>())
     };
-    assert!(stdout(&desk) == (1..=3).map(told).collect::<String>());
-    desk.wait_until_tidy();
+    assert!(read_stdout(&env) == (1..=3).map(expected_stdout).collect::<String>());
+    env.wait_for_cleanup();
 }
 
 #[test]
-fn a_batch_file_is_gone_on_with_as_it_was_whatever_has_become_of_it() {
-    let desk = Desk::new();
-    let folder = desk.path("").display().to_string();
-    let file = format!(
+fn resume_ignores_changes_to_batch_file() {
+    let env = TestEnv::new();
+    let work_dir = env.path("").display().to_string();
+    let batch_file = format!(
         r#"
 [[job]]
 name = "one"
 array = {{ f = {{ glob = "in/*" }} }}
-shell = "echo {{f/}} >> {folder}/begun; test {{f/}} = a || while ! test -e {folder}/go; do sleep 0.02; done; cat {{f}} > {{f/}}.one"
+shell = "echo {{f/}} >> {work_dir}/begun; test {{f/}} = a || while ! test -e {work_dir}/go; do sleep 0.02; done; cat {{f}} > {{f/}}.one"
 inputs = ["{{f}}"]
 outputs = ["{{f/}}.one"]
 [[job]]
@@ -290,49 +308,49 @@ inputs = [{{ job = "one" }}, {{ job = "frame" }}]
 outputs = ["all"]
 "#
     );
-    desk.write("b.toml", &file);
+    env.write("b.toml", &batch_file);
     for name in ["a", "b", "c"] {
-        desk.write(&format!("in/{name}"), format!("{name}\n"));
+        env.write(&format!("in/{name}"), format!("{name}\n"));
     }
-    let running = start(&desk, "$titan batch -j3 b.toml");
-    wait_until(PATIENCE, "they run", || begun(&desk).len() == 3);
-    wait_until(PATIENCE, "one is done, and the frames", || count(&desk, "COMPLETED") == 5);
-    kill(running);
-    desk.write("b.toml", "[[job]]\nname = \"other\"\nshell = \"echo other\"\n");
-    desk.write("in/d", "d\n");
-    desk.write("go", "");
-    start(&desk, "$titan resume b").wait().expect(0);
-    assert_eq!(desk.text("all").replace(' ', ""), "a\nb\nc\n2\n");
-    assert_eq!(begun(&desk)["a"], 1);
-    assert_eq!(count(&desk, "COMPLETED"), 8);
-    desk.wait_until_tidy();
+    let titan = spawn_titan(&env, "$titan batch -j3 b.toml");
+    wait_until(WAIT_TIMEOUT, "three tasks have started", || task_start_counts(&env).len() == 3);
+    wait_until(WAIT_TIMEOUT, "task a and both frames have completed", || count_tasks_in_state(&env, "COMPLETED") == 5);
+    kill_titan(titan);
+    env.write("b.toml", "[[job]]\nname = \"other\"\nshell = \"echo other\"\n");
+    env.write("in/d", "d\n");
+    env.write("go", "");
+    spawn_titan(&env, "$titan resume b").wait().assert_exit_code(0);
+    assert_eq!(env.read_text("all").replace(' ', ""), "a\nb\nc\n2\n");
+    assert_eq!(task_start_counts(&env)["a"], 1);
+    assert_eq!(count_tasks_in_state(&env, "COMPLETED"), 8);
+    env.wait_for_cleanup();
 }
 
 #[test]
-fn the_hosts_are_as_the_cluster_file_has_them_now() {
-    let desk = Desk::new();
-    let file = |mark: &str| format!("[[host]]\nlocal = true\nslots = 1\nenv = {{ MARK = \"{mark}\" }}\n");
-    let interrupted = || {
-        desk.write("lab.toml", file("old"));
+fn resume_rereads_cluster_file() {
+    let env = TestEnv::new();
+    let cluster_file = |mark: &str| format!("[[host]]\nlocal = true\nslots = 1\nenv = {{ MARK = \"{mark}\" }}\n");
+    let start_and_interrupt = || {
+        env.write("lab.toml", cluster_file("old"));
         let script = "test {} = 1 || while ! test -e go; do sleep 0.02; done; echo {} $MARK";
-        let mut running = start(&desk, &format!("$titan map -v --cluster lab.toml --lease 0 -s '{script}' ::: 1 2"));
-        running.wait_for("task 2 started");
-        running.wait_for("task 1 on localhost: done");
-        running.signal(Signal::INT);
-        running.wait().expect(130);
+        let mut titan = spawn_titan(&env, &format!("$titan map -v --cluster lab.toml --lease 0 -s '{script}' ::: 1 2"));
+        titan.wait_for_stderr("task 2 started");
+        titan.wait_for_stderr("task 1 on localhost: done");
+        titan.send_signal(Signal::INT);
+        titan.wait().assert_exit_code(130);
     };
-    interrupted();
-    desk.write("lab.toml", "[[host]]\nlocl = true\n");
-    desk.run("resume").expect(2).says("lab.toml:2:1").says("locl");
-    desk.write("lab.toml", file("new"));
-    desk.write("go", "");
-    assert_eq!(desk.run("resume").expect(0).text(), "2 new\n");
+    start_and_interrupt();
+    env.write("lab.toml", "[[host]]\nlocl = true\n");
+    env.run_titan("resume").assert_exit_code(2).assert_stderr_contains("lab.toml:2:1").assert_stderr_contains("locl");
+    env.write("lab.toml", cluster_file("new"));
+    env.write("go", "");
+    assert_eq!(env.run_titan("resume").assert_exit_code(0).stdout_text(), "2 new\n");
 
-    fs::remove_file(desk.path("go")).unwrap();
-    interrupted();
-    fs::remove_file(desk.path("lab.toml")).unwrap();
-    desk.write("go", "");
-    let outcome = desk.run("resume").expect(0);
-    assert_eq!(outcome.says("lab.toml no longer exists: resuming the batch").text(), "2 old\n");
-    desk.wait_until_tidy();
+    fs::remove_file(env.path("go")).unwrap();
+    start_and_interrupt();
+    fs::remove_file(env.path("lab.toml")).unwrap();
+    env.write("go", "");
+    let output = env.run_titan("resume").assert_exit_code(0);
+    assert_eq!(output.assert_stderr_contains("lab.toml no longer exists: resuming the batch").stdout_text(), "2 old\n");
+    env.wait_for_cleanup();
 }

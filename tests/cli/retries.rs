@@ -1,73 +1,75 @@
-//! Further tries of tasks that failed, and the time between them.
+//! Tests of task retries and retry delays.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
 use rustix::process::Signal;
-use titan_tests::test_env::{Desk, Running};
+use titan_tests::test_env::{TestEnv, TestProcess};
 
-/// A line for sh that notes when it runs, in ms, and fails.
+/// Shell script that appends the current time in milliseconds to the file `tries`, then fails.
 #[cfg(target_os = "linux")]
-const NOTED: &str = "date +%s%3N >> tries; exit 3";
+const LOG_TIME_AND_FAIL: &str = "date +%s%3N >> tries; exit 3";
 
-/// Times between tries, in ms.
+/// Returns the delays between consecutive runs of [`LOG_TIME_AND_FAIL`].
 #[cfg(target_os = "linux")]
-fn spans(desk: &Desk) -> Vec<u64> {
-    let tries = desk.text("tries");
-    let times: Vec<u64> = tries.lines().map(|time| time.parse().unwrap()).collect();
-    times.windows(2).map(|pair| pair[1] - pair[0]).collect()
+fn read_retry_delays_ms(env: &TestEnv) -> Vec<u64> {
+    let log = env.read_text("tries");
+    let start_times_ms: Vec<u64> = log.lines().map(|time| time.parse().unwrap()).collect();
+    start_times_ms.windows(2).map(|pair| pair[1] - pair[0]).collect()
 }
 
 #[test]
 #[cfg(target_os = "linux")] // Needs GNU date.
-fn each_wait_is_twice_as_long_as_the_one_before() {
-    let desk = Desk::new();
-    let mut titan = desk.titan("map --retries 2 --retry-wait 300ms -s");
-    let outcome = Running::start(titan.args([NOTED, ":::", "1"])).wait().expect(1);
-    let spans = spans(&desk);
-    assert!(spans.len() == 2 && spans[0] >= 290 && spans[1] >= 590, "{spans:?}");
-    outcome.says("(attempt 2 of 3, retrying in 600 ms)");
+fn retry_delay_doubles_after_each_attempt() {
+    let env = TestEnv::new();
+    let mut command = env.titan_command("map --retries 2 --retry-wait 300ms -s");
+    let output = TestProcess::spawn(command.args([LOG_TIME_AND_FAIL, ":::", "1"])).wait().assert_exit_code(1);
+    let delays_ms = read_retry_delays_ms(&env);
+    assert!(delays_ms.len() == 2 && delays_ms[0] >= 290 && delays_ms[1] >= 590, "{delays_ms:?}");
+    output.assert_stderr_contains("(attempt 2 of 3, retrying in 600 ms)");
 }
 
 #[test]
-fn a_job_of_a_file_says_it_for_itself_or_takes_the_default_of_all() {
-    let desk = Desk::new();
-    let job = |name: &str, key: &str| format!("[[job]]\nname = '{name}'\ncommand = ['false']\n{key}\n");
+fn job_retry_delay_overrides_batch_file_default() {
+    let env = TestEnv::new();
+    let job = |name: &str, setting: &str| format!("[[job]]\nname = '{name}'\ncommand = ['false']\n{setting}\n");
     let defaults = "[defaults]\nretries = 1\nretry_wait = '40ms'\n";
-    desk.write("b.toml", [defaults, &job("own", "retry_wait = '70ms'"), &job("shared", "")].concat());
-    let stderr = desk.run("batch b.toml --retry-wait 10ms").expect(1).stderr;
+    env.write("b.toml", [defaults, &job("own", "retry_wait = '70ms'"), &job("shared", "")].concat());
+    let stderr = env.run_titan("batch b.toml --retry-wait 10ms").assert_exit_code(1).stderr;
     assert!(stderr.contains("retrying in 70 ms") && stderr.contains("retrying in 40 ms"), "{stderr}");
 }
 
 #[test]
-fn what_has_run_is_tried_at_once_and_what_could_not_begin_a_second_later() {
-    let desk = Desk::new();
-    desk.run("map --retries 1 false ::: 1").expect(1).says("(attempt 1 of 2)");
-    let script = desk.write("late.sh", "#!/bin/sh\necho there\n");
+fn default_retry_delay_applies_only_to_spawn_failures() {
+    let env = TestEnv::new();
+    env.run_titan("map --retries 1 false ::: 1").assert_exit_code(1).assert_stderr_contains("(attempt 1 of 2)");
+    let script = env.write("late.sh", "#!/bin/sh\necho there\n");
     fs::set_permissions(&script, fs::Permissions::from_mode(0o644)).unwrap();
-    let mut running = Running::start(&mut desk.titan("map --retries 1 ./late.sh ::: 1"));
-    running.wait_for("(attempt 1 of 2, retrying in 1.0 s)");
+    let mut titan = TestProcess::spawn(&mut env.titan_command("map --retries 1 ./late.sh ::: 1"));
+    titan.wait_for_stderr("(attempt 1 of 2, retrying in 1.0 s)");
     fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
-    assert_eq!(running.wait().expect(0).text(), "there\n");
+    assert_eq!(titan.wait().assert_exit_code(0).stdout_text(), "there\n");
 }
 
 #[test]
-fn others_go_on_meanwhile_and_an_interruption_does_not_wait() {
-    let desk = Desk::new();
-    let mut titan = desk.titan("map -v -j 1 --retries 3 --retry-wait 1h -s");
-    let mut running = Running::start(titan.args(["test {} != 1 || test -e mended", ":::", "1", "2", "3"]));
-    running.wait_for("task 3 on localhost: done");
-    running.wait_for("retrying in 1 h");
-    running.signal(Signal::TERM);
-    running.wait().assert_interrupted("2 of 3");
-    desk.write("mended", "");
-    desk.run("resume").expect(0);
+fn retry_delay_blocks_neither_other_tasks_nor_interruption() {
+    let env = TestEnv::new();
+    let mut command = env.titan_command("map -v -j 1 --retries 3 --retry-wait 1h -s");
+    let mut titan = TestProcess::spawn(command.args(["test {} != 1 || test -e mended", ":::", "1", "2", "3"]));
+    titan.wait_for_stderr("task 3 on localhost: done");
+    titan.wait_for_stderr("retrying in 1 h");
+    titan.send_signal(Signal::TERM);
+    titan.wait().assert_interrupted("2 of 3");
+    env.write("mended", "");
+    env.run_titan("resume").assert_exit_code(0);
 }
 
 #[test]
-fn the_summary_counts_failed_attempts_per_host_and_quotes_stderr_without_colours() {
-    let desk = Desk::new();
-    desk.write("fail.sh", r"printf '\033[91mERROR: no data\n\033[0m' >&2; exit 1");
-    let outcome = desk.run("map --retries 1 sh fail.sh ::: a b").expect(1);
-    outcome.says("localhost      0 tasks, 4 failed attempts\n").says("last line of stderr: ERROR: no data\n");
+fn summary_counts_failed_attempts_and_strips_stderr_colors() {
+    let env = TestEnv::new();
+    env.write("fail.sh", r"printf '\033[91mERROR: no data\n\033[0m' >&2; exit 1");
+    let output = env.run_titan("map --retries 1 sh fail.sh ::: a b").assert_exit_code(1);
+    output
+        .assert_stderr_contains("localhost      0 tasks, 4 failed attempts\n")
+        .assert_stderr_contains("last line of stderr: ERROR: no data\n");
 }

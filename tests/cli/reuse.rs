@@ -1,12 +1,12 @@
-//! Outputs that earlier batches of the same file have made, and those that other batches of it still make.
+//! Tests of `titan batch --reuse`, and of the warnings about other runs of the same batch file.
 
 use std::fs;
 
-use titan_tests::test_env::batches::{begun, id, kill, start};
-use titan_tests::test_env::{Desk, PATIENCE};
+use titan_tests::test_env::batches::{kill_titan, latest_batch_id, spawn_titan, task_start_counts};
+use titan_tests::test_env::{TestEnv, WAIT_TIMEOUT};
 use titan_tests::testbed::wait::wait_until;
 
-const REUSED: &str = r#"
+const BATCH_FILE_TEMPLATE: &str = r#"
 [[job]]
 name = "part"
 array = { f = { glob = "in/*" } }
@@ -27,96 +27,107 @@ outputs = ["all"]
 "#;
 
 #[test]
-fn what_is_still_the_same_is_kept_if_somebody_asks_for_it_and_offered_otherwise() {
-    let desk = Desk::new();
-    let file = REUSED.replace("FOLDER", &desk.path("").display().to_string());
-    desk.write("b.toml", &file);
+fn unchanged_tasks_are_reused_only_on_request() {
+    let env = TestEnv::new();
+    let batch_file = BATCH_FILE_TEMPLATE.replace("FOLDER", &env.path("").display().to_string());
+    env.write("b.toml", &batch_file);
     for name in ["a", "b", "c"] {
-        desk.write(&format!("in/{name}"), format!("{name}\n"));
+        env.write(&format!("in/{name}"), format!("{name}\n"));
     }
-    desk.sh("$titan batch b.toml").expect(0);
-    assert_eq!(begun(&desk).into_values().sum::<usize>(), 4);
-    // Nothing has changed, so all tasks are kept and none runs again, however the file is named.
-    let outcome = desk.sh("mkdir sub; cd sub; $titan batch --reuse ../b.toml").expect(0);
-    outcome.says("8 tasks in ").says(", 8 reused").never_says("localhost      8 tasks");
-    assert_eq!(begun(&desk).into_values().sum::<usize>(), 4);
-    // Changes the content of one input, a line of the file and a parameter, and removes an output.
-    desk.write("in/b", "other\n");
-    fs::remove_file(desk.path("parts/c")).unwrap();
-    desk.write("b.toml", format!("# edited\n{}", file.replace("width = \"{n}\"", "width = \"{n}.5\"")));
-    desk.sh("$titan batch --check b.toml").expect(0).never_says("--reuse");
-    desk.sh("$titan batch --reuse b.toml").expect(0).says(", 1 reused");
-    let counts = begun(&desk);
-    assert_eq!((counts["a"], counts["b"], counts["c"], counts["all"]), (1, 2, 2, 2));
-    assert_eq!(desk.text("all").replace(' ', ""), "a\nother\nc\n2\n");
-    desk.write("b.toml", format!("# edited again\n{file}"));
-    desk.sh("$titan batch b.toml").expect(0).says("an earlier run of b.toml completed 8 tasks (batch ");
-    desk.sh("$titan batch --fresh b.toml").expect(0).never_says("an earlier run of");
-    assert_eq!(begun(&desk)["a"], 3);
-    desk.wait_until_tidy();
+    env.run_sh("$titan batch b.toml").assert_exit_code(0);
+    assert_eq!(task_start_counts(&env).into_values().sum::<usize>(), 4);
+    // Nothing has changed, so all tasks are reused, even though the file is specified by a different path.
+    let output = env.run_sh("mkdir sub; cd sub; $titan batch --reuse ../b.toml").assert_exit_code(0);
+    output
+        .assert_stderr_contains("8 tasks in ")
+        .assert_stderr_contains(", 8 reused")
+        .assert_stderr_excludes("localhost      8 tasks");
+    assert_eq!(task_start_counts(&env).into_values().sum::<usize>(), 4);
+    // Modify one input, remove one output, and edit the batch file (a new comment and a changed parameter).
+    env.write("in/b", "other\n");
+    fs::remove_file(env.path("parts/c")).unwrap();
+    env.write("b.toml", format!("# edited\n{}", batch_file.replace("width = \"{n}\"", "width = \"{n}.5\"")));
+    env.run_sh("$titan batch --check b.toml").assert_exit_code(0).assert_stderr_excludes("--reuse");
+    env.run_sh("$titan batch --reuse b.toml").assert_exit_code(0).assert_stderr_contains(", 1 reused");
+    let start_counts = task_start_counts(&env);
+    assert_eq!((start_counts["a"], start_counts["b"], start_counts["c"], start_counts["all"]), (1, 2, 2, 2));
+    assert_eq!(env.read_text("all").replace(' ', ""), "a\nother\nc\n2\n");
+    env.write("b.toml", format!("# edited again\n{batch_file}"));
+    env.run_sh("$titan batch b.toml")
+        .assert_exit_code(0)
+        .assert_stderr_contains("an earlier run of b.toml completed 8 tasks (batch ");
+    env.run_sh("$titan batch --fresh b.toml").assert_exit_code(0).assert_stderr_excludes("an earlier run of");
+    assert_eq!(task_start_counts(&env)["a"], 3);
+    env.wait_for_cleanup();
 }
 
 #[test]
-fn what_a_task_does_beside_its_files_is_done_again_when_it_may_have_changed() {
-    let desk = Desk::new();
-    let folder = desk.path("").display().to_string();
-    let file = |model: u32| {
+fn reuse_reruns_tasks_that_depend_on_changed_side_effects() {
+    let env = TestEnv::new();
+    let work_dir = env.path("").display().to_string();
+    let batch_file = |model: u32| {
         format!(
             "[[service]]\nname = 'model'\nshell = ': {model}; exec sleep 100'\nready = {{ shell = 'true' }}\n\
-             [[job]]\nname = 'ask'\nshell = 'echo {{service.model}} > asked; echo ask >> {folder}/begun'\noutputs = ['asked']\n\
-             [[job]]\nname = 'load'\nshell = 'cat in > {folder}/db; echo load >> {folder}/begun'\ninputs = ['in']\n\
-             [[job]]\nname = 'dump'\nshell = 'cat {folder}/db > dump; echo dump >> {folder}/begun'\nafter = ['load']\noutputs = ['dump']\n\
+             [[job]]\nname = 'ask'\nshell = 'echo {{service.model}} > asked; echo ask >> {work_dir}/begun'\noutputs = ['asked']\n\
+             [[job]]\nname = 'load'\nshell = 'cat in > {work_dir}/db; echo load >> {work_dir}/begun'\ninputs = ['in']\n\
+             [[job]]\nname = 'dump'\nshell = 'cat {work_dir}/db > dump; echo dump >> {work_dir}/begun'\nafter = ['load']\noutputs = ['dump']\n\
              [[job]]\nname = 'draw'\nkernel = 'mandelbrot'\narray = {{ n = [{model}] }}\n\
              params = {{ size = '16x16', iterations = '{{n}}', tiles = '1x1' }}\noutputs = ['drawn.png']\n\
-             [[job]]\nname = 'look'\nshell = 'echo look >> {folder}/begun; echo seen > seen'\nafter = ['draw']\noutputs = ['seen']\n"
+             [[job]]\nname = 'look'\nshell = 'echo look >> {work_dir}/begun; echo seen > seen'\nafter = ['draw']\noutputs = ['seen']\n"
         )
     };
-    let run = |input: &str, model| {
-        desk.write("in", input);
-        desk.write("b.toml", file(model));
-        fs::write(desk.path("begun"), "").unwrap();
-        desk.run("batch --reuse b.toml").expect(0);
-        let mut begun: Vec<String> = desk.text("begun").lines().map(str::to_owned).collect();
-        begun.sort();
-        (begun.join(" "), desk.text("dump"))
+    let run_batch = |input: &str, model| {
+        env.write("in", input);
+        env.write("b.toml", batch_file(model));
+        fs::write(env.path("begun"), "").unwrap();
+        env.run_titan("batch --reuse b.toml").assert_exit_code(0);
+        let mut started_jobs: Vec<String> = env.read_text("begun").lines().map(str::to_owned).collect();
+        started_jobs.sort();
+        (started_jobs.join(" "), env.read_text("dump"))
     };
-    let done = |begun: &str, dump: &str| (begun.to_owned(), dump.to_owned());
-    assert_eq!(run("old", 1), done("ask dump load look", "old"));
-    assert_eq!(run("old", 1), done("", "old"));
-    assert_eq!(run("new", 1), done("dump load", "new"));
-    assert_eq!(run("old", 1), done("dump load", "old"), "the last batch has loaded something else");
-    assert_eq!(run("old", 2), done("ask look", "old"), "another service, and another picture");
-    desk.wait_until_tidy();
+    let expected = |started_jobs: &str, dump: &str| (started_jobs.to_owned(), dump.to_owned());
+    assert_eq!(run_batch("old", 1), expected("ask dump load look", "old"));
+    assert_eq!(run_batch("old", 1), expected("", "old"));
+    assert_eq!(run_batch("new", 1), expected("dump load", "new"));
+    assert_eq!(run_batch("old", 1), expected("dump load", "old"), "the previous batch loaded different data");
+    assert_eq!(run_batch("old", 2), expected("ask look", "old"), "the service and the image have changed");
+    env.wait_for_cleanup();
 }
 
 #[test]
-fn other_batches_of_a_file_that_write_the_same_are_told() {
-    let desk = Desk::new();
-    let folder = desk.path("").display().to_string();
-    let file = |word: &str| {
+fn warns_about_concurrent_or_newer_runs_of_same_file() {
+    let env = TestEnv::new();
+    let work_dir = env.path("").display().to_string();
+    let batch_file = |content: &str| {
         format!(
-            "[[job]]\nname = 'one'\narray = {{ n = [1, 2] }}\nshell = 'echo {{n}} >> {folder}/begun; while ! test -e {folder}/go; do sleep \
-             0.02; done; echo {word} > {{n}}.out'\noutputs = ['{{n}}.out']\n"
+            "[[job]]\nname = 'one'\narray = {{ n = [1, 2] }}\nshell = 'echo {{n}} >> {work_dir}/begun; while ! test -e {work_dir}/go; do sleep \
+             0.02; done; echo {content} > {{n}}.out'\noutputs = ['{{n}}.out']\n"
         )
     };
-    desk.write("b.toml", file("old"));
-    let running = start(&desk, "$titan batch b.toml");
-    wait_until(PATIENCE, "both run", || begun(&desk).len() == 2);
-    let old = id(&desk);
-    let other = start(&desk, "$titan batch --fresh b.toml");
-    wait_until(PATIENCE, "those of the other run too", || begun(&desk).values().all(|times| *times == 2));
-    desk.write("go", "");
-    other.wait().says(&format!(" is already running b.toml as batch {old};"));
-    running.wait().expect(0);
-    fs::remove_file(desk.path("go")).unwrap();
-    let running = start(&desk, "$titan batch --fresh b.toml");
-    wait_until(PATIENCE, "both run again", || begun(&desk).values().all(|times| *times == 3));
-    let stopped = id(&desk);
-    kill(running);
-    desk.write("go", "");
-    desk.write("b.toml", file("new"));
-    desk.sh("$titan batch --fresh b.toml").expect(0);
-    let newer = id(&desk);
-    desk.sh(&format!("$titan resume {stopped}")).expect(0).says(&format!("batch {newer} is a newer run of b.toml"));
-    desk.wait_until_tidy();
+    env.write("b.toml", batch_file("old"));
+    let titan = spawn_titan(&env, "$titan batch b.toml");
+    wait_until(WAIT_TIMEOUT, "both tasks have started", || task_start_counts(&env).len() == 2);
+    let first_batch = latest_batch_id(&env);
+    let concurrent_titan = spawn_titan(&env, "$titan batch --fresh b.toml");
+    wait_until(WAIT_TIMEOUT, "the second batch has started both tasks", || {
+        task_start_counts(&env).values().all(|count| *count == 2)
+    });
+    env.write("go", "");
+    concurrent_titan.wait().assert_stderr_contains(&format!(" is already running b.toml as batch {first_batch};"));
+    titan.wait().assert_exit_code(0);
+    fs::remove_file(env.path("go")).unwrap();
+    let titan = spawn_titan(&env, "$titan batch --fresh b.toml");
+    wait_until(WAIT_TIMEOUT, "the third batch has started both tasks", || {
+        task_start_counts(&env).values().all(|count| *count == 3)
+    });
+    let killed_batch = latest_batch_id(&env);
+    kill_titan(titan);
+    env.write("go", "");
+    env.write("b.toml", batch_file("new"));
+    env.run_sh("$titan batch --fresh b.toml").assert_exit_code(0);
+    let newer_batch = latest_batch_id(&env);
+    env.run_sh(&format!("$titan resume {killed_batch}"))
+        .assert_exit_code(0)
+        .assert_stderr_contains(&format!("batch {newer_batch} is a newer run of b.toml"));
+    env.wait_for_cleanup();
 }

@@ -1,100 +1,104 @@
-//! Rolling updates of a detached service: with a viewer, across a failover, and to a version that fails.
+//! Tests of rolling updates of a detached service: with a viewer, across a failover, and to a broken version.
 
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use titan_tests::budget::Permit;
-use titan_tests::test_env::hosts::{
-    THREE_HOSTS, attach, cancel_and_clean_up, kill_leader, wait_for_status, write_cluster,
+use titan_tests::budget::BudgetPermit;
+use titan_tests::test_env::shell_hosts::{
+    THREE_HOSTS, cancel_and_clean_up, kill_leader, spawn_viewer, wait_for_status, write_shell_cluster,
 };
-use titan_tests::test_env::{Desk, PATIENCE};
-use titan_tests::testbed::{holds_within, wait_until};
+use titan_tests::test_env::{TestEnv, WAIT_TIMEOUT};
+use titan_tests::testbed::{poll_until, wait_until};
 
-/// Time in which an update that should have stopped would reach the next replica.
-const OBSERVATION: Duration = Duration::from_secs(3);
+/// How long to watch a failed update. An update that wrongly continues reaches the next replica within this time.
+const OBSERVATION_PERIOD: Duration = Duration::from_secs(3);
 
-/// Starts or updates a service of three replicas, and returns the batch ID.
+/// Starts or updates a service with three replicas, and returns the batch ID.
 ///
-/// Each replica appends its pid to the file `version`, and becomes ready when `startup` has run.
-fn deploy(desk: &Desk, version: &str, startup: &str) -> String {
-    let pids = desk.path(version);
+/// Each replica appends its PID to a file named after `version`, and becomes ready after `startup_script` finishes.
+fn deploy(env: &TestEnv, version: &str, startup_script: &str) -> String {
+    let pid_file = env.path(version);
     let service = format!(
         "[[service]]\nname = 'web'\nreplicas = 3\nrestart = {{ max = 1, wait = 0 }}\nworkdir = '...'\n\
-         shell = 'echo $$ >>{}; {startup}; touch up; exec sleep 1000'\nready = {{ shell = 'test -e up' }}\n",
-        pids.display()
+         shell = 'echo $$ >>{}; {startup_script}; touch up; exec sleep 1000'\nready = {{ shell = 'test -e up' }}\n",
+        pid_file.display()
     );
-    desk.write("web.toml", service);
-    desk.run("batch --detach --cluster c.toml web.toml").expect(0).text().trim().to_owned()
+    env.write("web.toml", service);
+    env.run_titan("batch --detach --cluster c.toml web.toml").assert_exit_code(0).stdout_text().trim().to_owned()
 }
 
-fn started(desk: &Desk, version: &str) -> Vec<String> {
-    fs::read_to_string(desk.path(version)).unwrap_or_default().lines().map(str::to_owned).collect()
+fn started_pids(env: &TestEnv, version: &str) -> Vec<String> {
+    fs::read_to_string(env.path(version)).unwrap_or_default().lines().map(str::to_owned).collect()
 }
 
-fn alive(desk: &Desk, version: &str) -> usize {
-    started(desk, version).iter().filter(|pid| Path::new("/proc").join(pid).exists()).count()
+fn running_replica_count(env: &TestEnv, version: &str) -> usize {
+    started_pids(env, version).iter().filter(|pid| Path::new("/proc").join(pid).exists()).count()
 }
 
 #[track_caller]
-fn wait_until_ready(desk: &Desk, replicas: usize) {
-    wait_for_status(desk, &format!("{replicas} replicas are ready"), |status| {
-        let all = status["services"].as_array().into_iter().flatten();
-        all.filter(|replica| replica["state"] == "ready").count() == replicas
+fn wait_until_ready(env: &TestEnv, replica_count: usize) {
+    wait_for_status(env, &format!("{replica_count} replicas are ready"), |status| {
+        let replicas = status["services"].as_array().into_iter().flatten();
+        replicas.filter(|replica| replica["state"] == "ready").count() == replica_count
     });
 }
 
 /// Deploys the version `old`, and returns the batch ID.
-fn start_service(desk: &Desk) -> String {
-    write_cluster(desk, &THREE_HOSTS, 1);
-    let batch = deploy(desk, "old", "true");
-    wait_until_ready(desk, 3);
-    batch
+fn start_service(env: &TestEnv) -> String {
+    write_shell_cluster(env, &THREE_HOSTS, 1);
+    let batch_id = deploy(env, "old", "true");
+    wait_until_ready(env, 3);
+    batch_id
 }
 
 #[track_caller]
-fn wait_until_updated(desk: &Desk) {
-    wait_until(PATIENCE, "all replicas are replaced", || (alive(desk, "old"), alive(desk, "new")) == (0, 3));
-    wait_until_ready(desk, 3);
+fn wait_until_updated(env: &TestEnv) {
+    wait_until(WAIT_TIMEOUT, "all replicas are replaced", || {
+        (running_replica_count(env, "old"), running_replica_count(env, "new")) == (0, 3)
+    });
+    wait_until_ready(env, 3);
 }
 
 #[test]
-fn an_update_takes_effect_while_a_viewer_is_attached() {
-    let _permit = Permit::acquire(3);
-    let desk = Desk::new();
-    let batch = start_service(&desk);
-    let mut viewer = attach(&desk);
-    assert_eq!(deploy(&desk, "new", "true"), batch);
-    wait_until_updated(&desk);
-    assert!(!viewer.has_ended(), "{}", viewer.stderr());
-    desk.run(&format!("cancel {batch}")).expect(0);
-    viewer.wait().expect(1);
-    desk.wait_until_tidy();
+fn update_applies_while_viewer_is_attached() {
+    let _permit = BudgetPermit::acquire(3);
+    let env = TestEnv::new();
+    let batch_id = start_service(&env);
+    let mut viewer = spawn_viewer(&env);
+    assert_eq!(deploy(&env, "new", "true"), batch_id);
+    wait_until_updated(&env);
+    assert!(!viewer.has_exited(), "{}", viewer.stderr());
+    env.run_titan(&format!("cancel {batch_id}")).assert_exit_code(0);
+    viewer.wait().assert_exit_code(1);
+    env.wait_for_cleanup();
 }
 
 #[test]
-fn a_new_leader_finishes_an_update() {
-    let _permit = Permit::acquire(3);
-    let desk = Desk::new();
-    let batch = start_service(&desk);
-    deploy(&desk, "new", &desk.blocking_script());
-    wait_until(PATIENCE, "the first replica is replaced", || alive(&desk, "new") == 1);
-    kill_leader(&desk);
-    assert_eq!(alive(&desk, "old"), 2, "the first new replica is not ready yet");
-    desk.unblock();
-    wait_until_updated(&desk);
-    cancel_and_clean_up(&desk, &batch);
+fn new_leader_finishes_update() {
+    let _permit = BudgetPermit::acquire(3);
+    let env = TestEnv::new();
+    let batch_id = start_service(&env);
+    deploy(&env, "new", &env.blocking_script());
+    wait_until(WAIT_TIMEOUT, "the first replica is replaced", || running_replica_count(&env, "new") == 1);
+    kill_leader(&env);
+    assert_eq!(running_replica_count(&env, "old"), 2, "the first new replica is not ready yet");
+    env.unblock_tasks();
+    wait_until_updated(&env);
+    cancel_and_clean_up(&env, &batch_id);
 }
 
 #[test]
-fn an_update_stops_at_the_first_replica_that_fails() {
-    let _permit = Permit::acquire(3);
-    let desk = Desk::new();
-    let batch = start_service(&desk);
-    deploy(&desk, "broken", "exit 1");
-    wait_until(PATIENCE, "the new version has been tried", || !started(&desk, "broken").is_empty());
-    let lost_healthy_replica = holds_within(OBSERVATION, || alive(&desk, "old") < 2);
-    assert!(!lost_healthy_replica, "{}", desk.run("status").text());
-    wait_until_ready(&desk, 2);
-    cancel_and_clean_up(&desk, &batch);
+fn update_stops_at_first_failing_replica() {
+    let _permit = BudgetPermit::acquire(3);
+    let env = TestEnv::new();
+    let batch_id = start_service(&env);
+    deploy(&env, "broken", "exit 1");
+    wait_until(WAIT_TIMEOUT, "a replica of the broken version has started", || {
+        !started_pids(&env, "broken").is_empty()
+    });
+    let lost_healthy_replica = poll_until(OBSERVATION_PERIOD, || running_replica_count(&env, "old") < 2);
+    assert!(!lost_healthy_replica, "{}", env.run_titan("status").stdout_text());
+    wait_until_ready(&env, 2);
+    cancel_and_clean_up(&env, &batch_id);
 }

@@ -1,13 +1,16 @@
-//! Services of a batch file on this machine: who needs them finds them, they are kept up, and they end gently.
+//! Tests of services on the local machine: discovery, health checks, restarts and graceful shutdown.
 
 use std::fs;
 use std::path::Path;
 
 use rustix::process::Signal;
-use titan_tests::test_env::{Desk, Running, batches};
+use titan_tests::test_env::{TestEnv, TestProcess, WAIT_TIMEOUT, batches};
+use titan_tests::testbed::wait_until;
 
-/// A service that notes where it is to listen, and its pid, and then waits. `up` and `dead` are files by which tests rule it.
-const DB: &str = r#"
+/// A service that records its PID, prints its address, and then idles.
+///
+/// Tests create the file `up` to make the service ready, and the file `dead` to make it exit with an error.
+const DB_SERVICE: &str = r#"
 [[service]]
 name = "db"
 shell = "echo $$ >> {here}/pids; echo {address} {port.sql} $TITAN_ADDRESS $TITAN_PORT_SQL; while ! test -e {here}/dead; do sleep 0.02; done; rm {here}/dead; echo no disk >&2; exit 3"
@@ -15,111 +18,117 @@ ports = ["sql"]
 ready = { shell = "test -e {here}/up" }
 "#;
 
-/// Writes a batch file in which `{here}` stands for the folder where titan runs.
-fn desk(text: &str) -> Desk {
-    let desk = Desk::new();
-    desk.write("b.toml", text.replace("{here}", desk.path("").to_str().unwrap().trim_end_matches('/')));
-    desk
+/// Creates a test environment with the batch file `b.toml`, replacing `{here}` with the working directory.
+fn env_with_batch_file(batch_file: &str) -> TestEnv {
+    let env = TestEnv::new();
+    env.write("b.toml", batch_file.replace("{here}", env.path("").to_str().unwrap().trim_end_matches('/')));
+    env
 }
 
-fn pids(desk: &Desk) -> Vec<String> {
-    fs::read_to_string(desk.path("pids")).unwrap_or_default().lines().map(str::to_owned).collect()
+fn service_pids(env: &TestEnv) -> Vec<String> {
+    fs::read_to_string(env.path("pids")).unwrap_or_default().lines().map(str::to_owned).collect()
 }
 
-fn wait_for_pids(desk: &Desk, number: usize) {
-    titan_tests::testbed::wait_until(titan_tests::test_env::PATIENCE, "the service runs", || {
-        pids(desk).len() == number
-    });
+fn wait_for_service_starts(env: &TestEnv, count: usize) {
+    wait_until(WAIT_TIMEOUT, "the service has started", || service_pids(env).len() == count);
 }
 
-fn lives(pid: &str) -> bool {
-    std::path::Path::new("/proc").join(pid).exists()
+fn is_process_alive(pid: &str) -> bool {
+    Path::new("/proc").join(pid).exists()
 }
 
 #[test]
-fn a_job_begins_when_its_service_is_ready_and_finds_it() {
-    let needs = r#"
+fn job_waits_for_service_and_receives_its_address() {
+    let job = r#"
 [[job]]
 name = "load"
 shell = "echo {service.db} {service.db.sql} $TITAN_SERVICE_DB $TITAN_SERVICE_DB_SQL $URL; cat $TITAN_SERVICE_DB_FILE"
 env = { URL = "postgres://{service.db}/x" }
 "#;
-    let desk = desk(&format!("{DB}{needs}"));
-    let mut running = batches::start(&desk, "$titan batch b.toml");
-    wait_for_pids(&desk, 1);
-    assert_eq!(batches::stdout(&desk), "", "it isn't ready yet");
-    desk.write("up", "");
-    running.wait_for("db is ready on localhost: 127.0.0.1:");
-    running.wait().expect(0);
-    let told = batches::stdout(&desk);
-    let said = desk.run(&format!("logs {} db", batches::id(&desk))).expect(0).text();
-    let [address, port, again, same]: [&str; 4] = said.split_whitespace().collect::<Vec<_>>().try_into().unwrap();
-    assert_eq!((address, port), (again, same));
-    let place = format!("{address}:{port}");
-    assert_eq!(told, format!("{place} {place} {place} {place} postgres://{place}/x\n{place}\n"));
-    assert!(!lives(&pids(&desk)[0]));
-    desk.wait_until_tidy();
+    let env = env_with_batch_file(&format!("{DB_SERVICE}{job}"));
+    let mut titan = batches::spawn_titan(&env, "$titan batch b.toml");
+    wait_for_service_starts(&env, 1);
+    assert_eq!(batches::read_stdout(&env), "", "the job must wait until the service is ready");
+    env.write("up", "");
+    titan.wait_for_stderr("db is ready on localhost: 127.0.0.1:");
+    titan.wait().assert_exit_code(0);
+    let job_stdout = batches::read_stdout(&env);
+    let service_log =
+        env.run_titan(&format!("logs {} db", batches::latest_batch_id(&env))).assert_exit_code(0).stdout_text();
+    let [address, port, address_from_env, port_from_env]: [&str; 4] =
+        service_log.split_whitespace().collect::<Vec<_>>().try_into().unwrap();
+    assert_eq!((address, port), (address_from_env, port_from_env));
+    let endpoint = format!("{address}:{port}");
+    assert_eq!(
+        job_stdout,
+        format!("{endpoint} {endpoint} {endpoint} {endpoint} postgres://{endpoint}/x\n{endpoint}\n")
+    );
+    assert!(!is_process_alive(&service_pids(&env)[0]));
+    env.wait_for_cleanup();
 }
 
 #[test]
-fn a_service_that_ends_is_started_again_and_tasks_wait_for_it() {
-    let needs = "[[job]]\nname = \"load\"\nshell = \"echo {n} >> {here}/ran; until test -e {here}/go{n}; do sleep 0.02; done\"\n\
+fn exited_service_restarts_while_dependent_tasks_wait() {
+    let job = "[[job]]\nname = \"load\"\nshell = \"echo {n} >> {here}/ran; until test -e {here}/go{n}; do sleep 0.02; done\"\n\
                  array = { n = [1, 2] }\ncpus = 1\nafter = [\"db\"]\n";
-    let desk = desk(&format!("{DB}{needs}"));
-    desk.write("up", "");
-    let mut running = batches::start(&desk, "$titan batch -j1 b.toml");
-    running.wait_for("db is ready");
-    let ran = || fs::read_to_string(desk.path("ran")).unwrap_or_default();
-    titan_tests::testbed::wait_until(titan_tests::test_env::PATIENCE, "a task runs", || ran() == "1\n");
-    fs::remove_file(desk.path("up")).unwrap();
-    desk.write("dead", "");
-    running.wait_for("task db on localhost: exit 3: 127.0.0.1");
-    assert!(running.stderr().contains(" / no disk (attempt 1 of 6"), "{}", running.stderr());
-    desk.write("go1", "");
-    wait_for_pids(&desk, 2);
-    titan_tests::testbed::wait_until(titan_tests::test_env::PATIENCE, "the status tells that it starts again", || {
-        let status = desk.run("status").expect(0).text();
+    let env = env_with_batch_file(&format!("{DB_SERVICE}{job}"));
+    env.write("up", "");
+    let mut titan = batches::spawn_titan(&env, "$titan batch -j1 b.toml");
+    titan.wait_for_stderr("db is ready");
+    let started_tasks = || fs::read_to_string(env.path("ran")).unwrap_or_default();
+    wait_until(WAIT_TIMEOUT, "task 1 has started", || started_tasks() == "1\n");
+    fs::remove_file(env.path("up")).unwrap();
+    env.write("dead", "");
+    titan.wait_for_stderr("task db on localhost: exit 3: 127.0.0.1");
+    assert!(titan.stderr().contains(" / no disk (attempt 1 of 6"), "{}", titan.stderr());
+    env.write("go1", "");
+    wait_for_service_starts(&env, 2);
+    wait_until(WAIT_TIMEOUT, "the status shows the restart", || {
+        let status = env.run_titan("status").assert_exit_code(0).stdout_text();
         status.contains("  db starting on localhost (1 restart); last failure: exit 3: 127.0.0.1")
             && status.contains("load is waiting for db, which is down")
     });
-    assert_eq!(ran(), "1\n", "nothing begins while it is down");
-    desk.write("up", "");
-    desk.write("go2", "");
-    running.wait().expect(0);
-    assert_eq!(ran(), "1\n2\n");
+    assert_eq!(started_tasks(), "1\n", "no task may start while the service is down");
+    env.write("up", "");
+    env.write("go2", "");
+    titan.wait().assert_exit_code(0);
+    assert_eq!(started_tasks(), "1\n2\n");
 }
 
 #[test]
-fn what_needs_a_service_that_cannot_be_kept_up_fails_with_its_last_words() {
-    let text = "[[service]]\nname = \"db\"\nshell = \"echo no disk; exit 3\"\nrestart = { most = 1, wait = 0 }\nready = { shell = \"false\" }\n\
+fn permanent_service_failure_fails_dependent_tasks() {
+    let batch_file = "[[service]]\nname = \"db\"\nshell = \"echo no disk; exit 3\"\nrestart = { most = 1, wait = 0 }\nready = { shell = \"false\" }\n\
                 [[job]]\nname = \"load\"\nshell = \"echo {service.db}\"\narray = { n = [1, 2] }\n";
-    let desk = desk(text);
-    let outcome = desk.run("batch b.toml").expect(1);
-    assert!(outcome.stderr.contains("service db failed permanently: exit 3: no disk"), "{}", outcome.stderr);
-    let json = desk.run("batch --json b.toml").expect(1).json();
-    assert_eq!(json[0]["tasks"]["failed"], 3);
+    let env = env_with_batch_file(batch_file);
+    let output = env.run_titan("batch b.toml").assert_exit_code(1);
+    assert!(output.stderr.contains("service db failed permanently: exit 3: no disk"), "{}", output.stderr);
+    let json_lines = env.run_titan("batch --json b.toml").assert_exit_code(1).json_lines();
+    assert_eq!(json_lines[0]["tasks"]["failed"], 3);
 }
 
 #[test]
-fn a_service_that_is_never_ready_or_not_alive_any_more_is_ended() {
-    let never = "[[service]]\nname = \"db\"\nshell = \"exec sleep 100\"\nports = [\"sql\"]\nrestart = 0\nready = { timeout = \"200ms\" }\n";
-    let outcome =
-        desk(&format!("{never}[[job]]\nname = \"a\"\nshell = \":\"\nafter = [\"db\"]\n")).run("batch b.toml").expect(1);
+fn failed_readiness_or_liveness_check_stops_service() {
+    let never_ready_service = "[[service]]\nname = \"db\"\nshell = \"exec sleep 100\"\nports = [\"sql\"]\nrestart = 0\nready = { timeout = \"200ms\" }\n";
+    let output =
+        env_with_batch_file(&format!("{never_ready_service}[[job]]\nname = \"a\"\nshell = \":\"\nafter = [\"db\"]\n"))
+            .run_titan("batch b.toml")
+            .assert_exit_code(1);
     assert!(
-        outcome.stderr.contains("readiness check did not pass within 0.2 s: cannot connect to 127.0.0.1:"),
+        output.stderr.contains("readiness check did not pass within 0.2 s: cannot connect to 127.0.0.1:"),
         "{}",
-        outcome.stderr
+        output.stderr
     );
-    let dies = "[[service]]\nname = \"db\"\nshell = \"exec sleep 100\"\nrestart = 0\nalive = { shell = \"test ! -e {here}/ill\", every = \"20ms\", tries = 2 }\n";
-    let desk =
-        desk(&format!("{dies}[[job]]\nname = \"a\"\nshell = \"touch {{here}}/ill; sleep 100\"\nafter = [\"db\"]\n"));
-    let mut running = Running::start(&mut batches::line(&desk, "$titan batch b.toml"));
-    running.wait_for("liveness check failed: the check command failed (exit status: 1)");
+    let unhealthy_service = "[[service]]\nname = \"db\"\nshell = \"exec sleep 100\"\nrestart = 0\nalive = { shell = \"test ! -e {here}/ill\", every = \"20ms\", tries = 2 }\n";
+    let env = env_with_batch_file(&format!(
+        "{unhealthy_service}[[job]]\nname = \"a\"\nshell = \"touch {{here}}/ill; sleep 100\"\nafter = [\"db\"]\n"
+    ));
+    let mut titan = TestProcess::spawn(&mut batches::exec_command(&env, "$titan batch b.toml"));
+    titan.wait_for_stderr("liveness check failed: the check command failed (exit status: 1)");
 }
 
 #[test]
-fn services_alone_run_until_they_are_stopped_and_what_they_keep_comes_home() {
-    let text = r#"
+fn service_only_batch_runs_until_stopped_then_downloads_files() {
+    let batch_file = r#"
 [[service]]
 name = "db"
 shell = "echo {replica} > data-{replica}; trap 'echo saved >> data-{replica}; exit' INT; touch up; while :; do sleep 0.02; done"
@@ -132,47 +141,42 @@ name = "front"
 shell = "exec sleep 1000"
 after = ["db"]
 "#;
-    let desk = desk(text);
-    let mut running = batches::start(&desk, "$titan batch b.toml");
+    let env = env_with_batch_file(batch_file);
+    let mut titan = batches::spawn_titan(&env, "$titan batch b.toml");
     for replica in ["db 1", "db 2", "front"] {
-        running.wait_for(&format!("{replica} is ready"));
+        titan.wait_for_stderr(&format!("{replica} is ready"));
     }
-    running.signal(Signal::INT);
-    let outcome = running.wait();
-    assert_eq!(outcome.code, 130);
-    assert!(
-        outcome.stderr.contains("all services have stopped; restart them with: titan resume "),
-        "{}",
-        outcome.stderr
-    );
-    assert_eq!([desk.text("data-1"), desk.text("data-2")], ["1\nsaved\n", "2\nsaved\n"]);
-    desk.wait_until_tidy();
-    let mut again = batches::start(&desk, "$titan resume");
-    again.wait_for("front is ready");
-    desk.run(&format!("cancel {}", batches::id(&desk))).expect(0);
-    again.wait();
-    desk.wait_until_tidy();
+    titan.send_signal(Signal::INT);
+    let output = titan.wait();
+    assert_eq!(output.exit_code, 130);
+    assert!(output.stderr.contains("all services have stopped; restart them with: titan resume "), "{}", output.stderr);
+    assert_eq!([env.read_text("data-1"), env.read_text("data-2")], ["1\nsaved\n", "2\nsaved\n"]);
+    env.wait_for_cleanup();
+    let mut resumed_titan = batches::spawn_titan(&env, "$titan resume");
+    resumed_titan.wait_for_stderr("front is ready");
+    env.run_titan(&format!("cancel {}", batches::latest_batch_id(&env))).assert_exit_code(0);
+    resumed_titan.wait();
+    env.wait_for_cleanup();
 }
 
 #[test]
-fn a_service_outlives_a_titan_that_is_killed_and_serves_the_next_one() {
-    let needs =
-        "[[job]]\nname = \"load\"\nshell = \"until test -e {here}/go; do sleep 0.02; done; echo {service.db}\"\n";
-    let desk = desk(&format!("{DB}{needs}"));
-    desk.write("up", "");
-    let mut running = batches::start(&desk, "$titan batch b.toml");
-    running.wait_for("db is ready");
-    batches::kill(running);
-    let mut next = batches::start(&desk, "$titan resume");
-    next.wait_for("db is ready");
-    desk.write("go", "");
-    next.wait().expect(0);
-    assert_eq!(pids(&desk).len(), 1, "it never ended");
+fn service_survives_kill_and_resume() {
+    let job = "[[job]]\nname = \"load\"\nshell = \"until test -e {here}/go; do sleep 0.02; done; echo {service.db}\"\n";
+    let env = env_with_batch_file(&format!("{DB_SERVICE}{job}"));
+    env.write("up", "");
+    let mut titan = batches::spawn_titan(&env, "$titan batch b.toml");
+    titan.wait_for_stderr("db is ready");
+    batches::kill_titan(titan);
+    let mut resumed_titan = batches::spawn_titan(&env, "$titan resume");
+    resumed_titan.wait_for_stderr("db is ready");
+    env.write("go", "");
+    resumed_titan.wait().assert_exit_code(0);
+    assert_eq!(service_pids(&env).len(), 1, "the service must not restart");
 }
 
 #[test]
-fn tasks_run_again_whose_work_was_lost_with_their_service() {
-    let text = r#"
+fn tasks_rerun_when_stateful_service_loses_state() {
+    let batch_file = r#"
 [[service]]
 name = "db"
 shell = "echo $PWD > {here}/place; exec sleep 1000"
@@ -188,32 +192,30 @@ name = "sum"
 shell = "cat $(cat {here}/place)/all"
 after = ["db", "fill"]
 "#;
-    let desk = desk(text);
-    let mut running = batches::start(&desk, "$titan batch -j1 b.toml");
-    let filled = || {
-        let place = fs::read_to_string(desk.path("place")).unwrap_or_default();
-        fs::read_to_string(Path::new(place.trim_end()).join("all")).unwrap_or_default()
+    let env = env_with_batch_file(batch_file);
+    let mut titan = batches::spawn_titan(&env, "$titan batch -j1 b.toml");
+    let service_data = || {
+        let service_dir = fs::read_to_string(env.path("place")).unwrap_or_default();
+        fs::read_to_string(Path::new(service_dir.trim_end()).join("all")).unwrap_or_default()
     };
-    titan_tests::testbed::wait_until(titan_tests::test_env::PATIENCE, "two tasks have filled it", || {
-        filled() == "1\n2\n"
-    });
-    running.signal(Signal::INT);
-    running.wait().expect(130);
-    desk.write("go", "");
-    assert_eq!(desk.run("resume -j1").expect(0).text(), "1\n2\n3\n");
+    wait_until(WAIT_TIMEOUT, "two tasks have written their data", || service_data() == "1\n2\n");
+    titan.send_signal(Signal::INT);
+    titan.wait().assert_exit_code(130);
+    env.write("go", "");
+    assert_eq!(env.run_titan("resume -j1").assert_exit_code(0).stdout_text(), "1\n2\n3\n");
 }
 
 #[test]
-fn one_job_alone_has_the_services_that_it_needs() {
+fn running_single_job_starts_its_services() {
     let jobs = "[[job]]\nname = \"a\"\nshell = \"false\"\n[[job]]\nname = \"b\"\nshell = \"echo {service.db}\"\nafter = [\"a\"]\n";
-    let desk = desk(&format!("{DB}{jobs}"));
-    desk.write("up", "");
-    assert!(desk.run("batch --only b b.toml").expect(0).text().starts_with("127.0.0.1:"));
+    let env = env_with_batch_file(&format!("{DB_SERVICE}{jobs}"));
+    env.write("up", "");
+    assert!(env.run_titan("batch --only b b.toml").assert_exit_code(0).stdout_text().starts_with("127.0.0.1:"));
 }
 
 #[test]
-fn mistakes_are_told_with_their_place() {
-    let text = r#"
+fn check_reports_all_service_configuration_errors() {
+    let batch_file = r#"
 [[service]]
 name = "db"
 command = ["x", "{port.http}", "{ports}"]
@@ -237,8 +239,8 @@ inputs = [{ job = "db" }]
 name = "b"
 command = ["x", "{port.sql}"]
 "#;
-    let said = desk(text).run("batch --check b.toml").expect(2).stderr;
-    for problem in [
+    let stderr = env_with_batch_file(batch_file).run_titan("batch --check b.toml").assert_exit_code(2).stderr;
+    for message in [
         "unknown port 'http'",
         "a port must be a number from 1 to 65535",
         "the service has no port 'http'",
@@ -251,13 +253,13 @@ command = ["x", "{port.sql}"]
         "'{service.' is not available in setup",
         "only services have ports",
     ] {
-        assert!(said.contains(problem), "no '{problem}' in:\n{said}");
+        assert!(stderr.contains(message), "no '{message}' in:\n{stderr}");
     }
 }
 
 #[test]
-fn a_changed_file_replaces_services_that_run_already() {
-    let text = r#"
+fn changed_batch_file_updates_running_services() {
+    let batch_file = r#"
 [[service]]
 name = "web"
 shell = "echo one; cat conf; exec sleep 1000"
@@ -265,40 +267,41 @@ inputs = ["conf"]
 replicas = 2
 ready = { shell = "true" }
 "#;
-    let desk = desk(text);
-    desk.write("conf", "1\n");
-    let id = desk.run("batch --detach b.toml").expect(0).text();
-    let said = |wanted: &str| {
-        titan_tests::testbed::wait_until(titan_tests::test_env::PATIENCE, "both replicas are replaced", || {
-            let said = desk.run(&format!("logs {} web", id.trim())).expect(0).text();
-            (1..=2).all(|replica| said.contains(&wanted.replace('R', &replica.to_string())))
+    let env = env_with_batch_file(batch_file);
+    env.write("conf", "1\n");
+    let batch_id = env.run_titan("batch --detach b.toml").assert_exit_code(0).stdout_text();
+    // In the template, `R` stands for the replica number.
+    let wait_for_replica_logs = |template: &str| {
+        wait_until(WAIT_TIMEOUT, "both replicas are replaced", || {
+            let logs = env.run_titan(&format!("logs {} web", batch_id.trim())).assert_exit_code(0).stdout_text();
+            (1..=2).all(|replica| logs.contains(&template.replace('R', &replica.to_string())))
         });
     };
-    said("R | one\nR | 1\n");
-    desk.write("b.toml", text.replace("echo one", "echo two"));
-    let again = desk.run("batch --detach b.toml").expect(0);
-    assert_eq!(again.text(), id, "no second batch begins");
-    said("R | two\nR | 1\n");
-    desk.write("conf", "2\n");
-    desk.run("batch --detach b.toml").expect(0);
-    said("R | two\nR | 2\n");
-    desk.write("b.toml", text.replace("replicas = 2", "replicas = 3"));
-    let refused = desk.run("batch --detach b.toml").expect(2).stderr;
-    assert!(refused.contains("cannot change the replicas of 'web' while it is running"), "{refused}");
-    assert!(refused.contains("titan cancel "), "{refused}");
-    // A titan that goes on with the batch runs the services as they were last.
-    let holder = desk.run("status").expect(0).text();
-    assert!(holder.contains("web 1 ready on localhost"), "{holder}");
-    desk.run(&format!("cancel {id}")).expect(0);
-    desk.wait_until_tidy();
+    wait_for_replica_logs("R | one\nR | 1\n");
+    env.write("b.toml", batch_file.replace("echo one", "echo two"));
+    let redeploy = env.run_titan("batch --detach b.toml").assert_exit_code(0);
+    assert_eq!(redeploy.stdout_text(), batch_id, "an update must not start a new batch");
+    wait_for_replica_logs("R | two\nR | 1\n");
+    env.write("conf", "2\n");
+    env.run_titan("batch --detach b.toml").assert_exit_code(0);
+    wait_for_replica_logs("R | two\nR | 2\n");
+    env.write("b.toml", batch_file.replace("replicas = 2", "replicas = 3"));
+    let stderr = env.run_titan("batch --detach b.toml").assert_exit_code(2).stderr;
+    assert!(stderr.contains("cannot change the replicas of 'web' while it is running"), "{stderr}");
+    assert!(stderr.contains("titan cancel "), "{stderr}");
+    // The rejected update leaves the services running.
+    let status = env.run_titan("status").assert_exit_code(0).stdout_text();
+    assert!(status.contains("web 1 ready on localhost"), "{status}");
+    env.run_titan(&format!("cancel {batch_id}")).assert_exit_code(0);
+    env.wait_for_cleanup();
 }
 
 #[test]
-fn a_host_whose_service_writes_all_the_time_counts_as_heard() {
-    let desk = desk(
+fn continuous_service_output_does_not_cause_heartbeat_timeout() {
+    let env = env_with_batch_file(
         "[[service]]\nname = \"ticker\"\nshell = \"while sleep 0.05; do echo; done\"\n\
          [[job]]\nname = \"long\"\nshell = \"sleep 5\"\nafter = [\"ticker\"]\n",
     );
-    let done = desk.run("batch --heartbeat 300ms --unhealthy-after 3s b.toml").expect(0);
-    assert!(!done.stderr.contains("heartbeat"), "{}", done.stderr);
+    let output = env.run_titan("batch --heartbeat 300ms --unhealthy-after 3s b.toml").assert_exit_code(0);
+    assert!(!output.stderr.contains("heartbeat"), "{}", output.stderr);
 }

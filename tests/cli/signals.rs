@@ -1,130 +1,135 @@
-//! Signals that end titan, and their effect on the programs around it.
+//! Tests of how termination signals affect titan, its tasks and the calling script.
 
 use std::fs;
 use std::path::Path;
 
 use rustix::process::Signal;
-use titan_tests::test_env::batches::{begun, line, newest, start};
-use titan_tests::test_env::terminal::Terminal;
-use titan_tests::test_env::{Desk, PATIENCE, Running};
+use titan_tests::test_env::batches::{exec_command, latest_batch_dir, spawn_titan, task_start_counts};
+use titan_tests::test_env::terminal::PseudoTerminal;
+use titan_tests::test_env::{TestEnv, TestProcess, WAIT_TIMEOUT};
 use titan_tests::testbed::wait::wait_until;
 
 #[test]
-fn whoever_asks_twice_for_the_end_gets_it_at_once_and_nothing_stays() {
-    let desk = Desk::new();
-    let mut running = start(
-        &desk,
+fn second_ctrl_c_stops_immediately_and_cleans_up() {
+    let env = TestEnv::new();
+    let mut titan = spawn_titan(
+        &env,
         "$titan map -j2 --kill-after 1h -s 'trap \"\" TERM; echo {} >> begun; sleep 100; sleep 100' ::: 1 2",
     );
-    wait_until(PATIENCE, "both run", || begun(&desk).len() == 2);
-    running.signal(Signal::INT);
-    running.wait_for("stopping; press Ctrl-C again to stop immediately");
+    wait_until(WAIT_TIMEOUT, "both tasks have started", || task_start_counts(&env).len() == 2);
+    titan.send_signal(Signal::INT);
+    titan.wait_for_stderr("stopping; press Ctrl-C again to stop immediately");
     // A closed terminal may send SIGHUP twice, so SIGHUP never counts as the second request.
-    running.signal(Signal::HUP);
-    running.signal(Signal::INT);
-    running.wait().expect(130);
-    desk.wait_until_tidy();
+    titan.send_signal(Signal::HUP);
+    titan.send_signal(Signal::INT);
+    titan.wait().assert_exit_code(130);
+    env.wait_for_cleanup();
 }
 
-/// Every command that runs a batch, with a task that takes long.
-const LONG: [&str; 3] = [
+/// A long-running invocation of each command that starts a batch.
+const LONG_RUNNING_COMMANDS: [&str; 3] = [
     "$titan map -v sleep ::: 100",
     "$titan batch -v long.toml",
     "$titan run mandelbrot -v --size 8x8 --tiles 1x1 -o out.png",
 ];
 
-fn start_long(desk: &Desk, text: &str) -> Running {
-    desk.write("long.toml", "[[job]]\nname = \"long\"\nshell = \"sleep 100\"\n");
-    let mut running = Running::start(line(desk, text).env(titan_agent::faults::VARIABLE, "block:0"));
-    running.wait_for(" started on ");
-    running
+fn spawn_long_running(env: &TestEnv, script: &str) -> TestProcess {
+    env.write("long.toml", "[[job]]\nname = \"long\"\nshell = \"sleep 100\"\n");
+    let mut titan = TestProcess::spawn(exec_command(env, script).env(titan_agent::faults::VARIABLE, "block:0"));
+    titan.wait_for_stderr(" started on ");
+    titan
 }
 
 #[test]
-fn titan_ends_by_the_signal_that_it_was_sent_when_it_has_cleaned_up() {
-    let desk = Desk::new();
-    for (command, signal) in LONG.into_iter().zip([Signal::INT, Signal::TERM, Signal::HUP]) {
+fn titan_reraises_signal_after_cleanup() {
+    let env = TestEnv::new();
+    for (command, signal) in LONG_RUNNING_COMMANDS.into_iter().zip([Signal::INT, Signal::TERM, Signal::HUP]) {
         for command in [command, "$titan resume -v --retry-failed"] {
-            let mut running = start_long(&desk, command);
-            running.signal(signal);
-            let outcome = running.wait();
-            assert_eq!(outcome.signal, Some(signal.as_raw()), "{command}: {}", outcome.stderr);
-            outcome.expect(128 + signal.as_raw()).assert_interrupted("0 of 1");
+            let mut titan = spawn_long_running(&env, command);
+            titan.send_signal(signal);
+            let output = titan.wait();
+            assert_eq!(output.signal, Some(signal.as_raw()), "{command}: {}", output.stderr);
+            output.assert_exit_code(128 + signal.as_raw()).assert_interrupted("0 of 1");
         }
     }
-    desk.wait_until_tidy();
+    env.wait_for_cleanup();
 }
 
 #[test]
-fn ctrl_c_ends_titan_its_agents_and_the_script_around_it() {
-    let desk = Desk::new();
-    let mut terminal = Terminal::open();
-    desk.write("steps.sh", "$titan map -v sleep ::: 100\necho the next step\n");
-    let mut bash = desk.command("setsid");
-    let mut bash = terminal.seat(bash.args(["--ctty", "--wait", "bash", "steps.sh"])).spawn().expect("it is installed");
-    wait_until(PATIENCE, "the task starts", || terminal.received().contains(" started on "));
-    terminal.type_bytes(b"\x03");
-    wait_until(PATIENCE, "the script ends", || bash.try_wait().unwrap().is_some());
-    assert_eq!(titan_tests::program::code(bash.wait().unwrap()), 130);
-    wait_until(PATIENCE, "the terminal shows the last line", || terminal.seen().contains("titan resume "));
-    let seen = terminal.seen();
-    assert!(seen.contains("interrupted: 0 of 1 done; resume with: titan resume "), "{seen}");
-    assert!(!seen.contains("the next step"), "{seen}");
-    // Agents are never in the foreground group, so none of them has died of the key.
-    assert!(!seen.contains("lost"), "{seen}");
-    desk.wait_until_tidy();
+fn ctrl_c_stops_titan_agents_and_calling_script() {
+    let env = TestEnv::new();
+    let mut terminal = PseudoTerminal::open();
+    env.write("steps.sh", "$titan map -v sleep ::: 100\necho the next step\n");
+    let mut command = env.command("setsid");
+    let mut bash = terminal
+        .attach(command.args(["--ctty", "--wait", "bash", "steps.sh"]))
+        .spawn()
+        .expect("failed to spawn setsid");
+    wait_until(WAIT_TIMEOUT, "the task starts", || terminal.raw_output().contains(" started on "));
+    terminal.send_input(b"\x03");
+    wait_until(WAIT_TIMEOUT, "the script exits", || bash.try_wait().unwrap().is_some());
+    assert_eq!(titan_tests::program::exit_code(bash.wait().unwrap()), 130);
+    wait_until(WAIT_TIMEOUT, "the terminal shows the last line", || terminal.screen_text().contains("titan resume "));
+    let screen = terminal.screen_text();
+    assert!(screen.contains("interrupted: 0 of 1 done; resume with: titan resume "), "{screen}");
+    assert!(!screen.contains("the next step"), "{screen}");
+    // Agents are not in the foreground process group, so the terminal's SIGINT must not kill them.
+    assert!(!screen.contains("lost"), "{screen}");
+    env.wait_for_cleanup();
 }
 
 #[test]
-fn whoever_only_watches_leaves_without_a_fault_and_what_is_ignored_stays_ignored() {
-    let desk = Desk::new();
+fn sigint_stops_status_follow_and_stays_ignored_if_inherited() {
+    let env = TestEnv::new();
+    // The shell ignores SIGINT, and the titan that runs the batch inherits that disposition.
     let script = "trap '' INT; \"$titan\" map -v -s 'until test -e go; do sleep 0.02; done; echo done' -n0 ::: 1";
-    let mut running = Running::start(desk.command("sh").args(["-c", script]));
-    running.wait_for(" started on ");
-    let mut watching = Running::start(&mut line(&desk, "$titan status -f"));
-    wait_until(PATIENCE, "it looks", || !watching.stdout().is_empty());
-    watching.signal(Signal::INT);
-    assert!(watching.wait().expect(0).stderr.contains("is still running"));
-    let titan = fs::read_to_string(newest(&desk).join("lock")).unwrap();
-    titan_tests::test_env::running::send_signal(titan.split(' ').next().unwrap().parse().unwrap(), Signal::INT);
-    desk.write("go", "");
-    assert_eq!(running.wait().expect(0).text(), "done\n");
-    desk.wait_until_tidy();
+    let mut shell = TestProcess::spawn(env.command("sh").args(["-c", script]));
+    shell.wait_for_stderr(" started on ");
+    let mut status_watcher = TestProcess::spawn(&mut exec_command(&env, "$titan status -f"));
+    wait_until(WAIT_TIMEOUT, "the watcher has printed a status", || !status_watcher.stdout().is_empty());
+    status_watcher.send_signal(Signal::INT);
+    assert!(status_watcher.wait().assert_exit_code(0).stderr.contains("is still running"));
+    let lock_contents = fs::read_to_string(latest_batch_dir(&env).join("lock")).unwrap();
+    titan_tests::test_env::process::send_signal(lock_contents.split(' ').next().unwrap().parse().unwrap(), Signal::INT);
+    env.write("go", "");
+    assert_eq!(shell.wait().assert_exit_code(0).stdout_text(), "done\n");
+    env.wait_for_cleanup();
 }
 
 #[test]
-fn the_cleanup_that_a_task_runs_on_sigterm_is_not_interrupted() {
-    // The handler is in the task's first process, or in a child that outlives it.
-    let outlived =
+fn task_sigterm_handler_is_not_interrupted() {
+    // The SIGTERM handler is either in the task's main process, or in a child that outlives the main process.
+    let handler_in_child =
         "trap \"until test -e cleaning.$$; do sleep 0.01; done; exit\" TERM; sh task.sh {} >/dev/null 2>&1 & wait";
-    for script in ["exec sh task.sh {}", outlived] {
-        let desk = Desk::new();
-        desk.write(
+    for script in ["exec sh task.sh {}", handler_in_child] {
+        let env = TestEnv::new();
+        env.write(
             "task.sh",
             "trap 'trap : TERM; sleep 0.5 & touch cleaning.$PPID; wait $!; echo $? >>cleaned; exit' TERM
              echo $1 >>begun; while :; do sleep 0.1; done",
         );
-        let mut running = start(&desk, &format!("$titan map -j8 --kill-after 1h -s '{script}' ::: $(seq 8)"));
-        wait_until(PATIENCE, "all tasks run", || begun(&desk).len() == 8);
-        running.signal(Signal::INT);
-        running.wait().expect(130);
-        assert_eq!(desk.text("cleaned"), "0\n".repeat(8), "{script}");
-        desk.wait_until_tidy();
+        let mut titan = spawn_titan(&env, &format!("$titan map -j8 --kill-after 1h -s '{script}' ::: $(seq 8)"));
+        wait_until(WAIT_TIMEOUT, "all tasks run", || task_start_counts(&env).len() == 8);
+        titan.send_signal(Signal::INT);
+        titan.wait().assert_exit_code(130);
+        assert_eq!(env.read_text("cleaned"), "0\n".repeat(8), "{script}");
+        env.wait_for_cleanup();
     }
 }
 
 #[test]
-fn a_task_that_exited_before_the_signal_counts_as_done_even_if_its_result_has_not_arrived() {
-    let desk = Desk::new();
+fn task_that_exited_before_signal_counts_as_completed() {
+    let env = TestEnv::new();
     let script = "echo $$ >> begun; until test -e go{}; do sleep 0.02; done";
-    let mut running = start(&desk, &format!("$titan map -j3 -s '{script}' ::: 1 1 2"));
-    wait_until(PATIENCE, "all tasks run", || begun(&desk).len() == 3);
-    running.signal(Signal::STOP);
-    desk.write("go1", "");
-    let exists = |pid: &&String| Path::new("/proc").join(pid).exists();
-    wait_until(PATIENCE, "two tasks have exited", || begun(&desk).keys().filter(exists).count() == 1);
-    running.signal(Signal::TERM);
-    running.signal(Signal::CONT);
-    running.wait().expect(143).assert_interrupted("2 of 3");
-    desk.wait_until_tidy();
+    let mut titan = spawn_titan(&env, &format!("$titan map -j3 -s '{script}' ::: 1 1 2"));
+    wait_until(WAIT_TIMEOUT, "all tasks run", || task_start_counts(&env).len() == 3);
+    // Suspend titan so that it has not yet received the results when the signal arrives.
+    titan.send_signal(Signal::STOP);
+    env.write("go1", "");
+    let is_alive = |pid: &&String| Path::new("/proc").join(pid).exists();
+    wait_until(WAIT_TIMEOUT, "two tasks have exited", || task_start_counts(&env).keys().filter(is_alive).count() == 1);
+    titan.send_signal(Signal::TERM);
+    titan.send_signal(Signal::CONT);
+    titan.wait().assert_exit_code(143).assert_interrupted("2 of 3");
+    env.wait_for_cleanup();
 }

@@ -1,231 +1,252 @@
-//! `--sync` and `--base`: what is sent, what comes back, and that a batch runs one version of the project.
+//! Tests of `--sync` and `--base`: which files are uploaded and downloaded, and that a batch uses a single snapshot of
+//! the project.
 
-use titan_tests::test_env::batches::{self, id};
-use titan_tests::test_env::hosts::{THREE_HOSTS, wait_for_counts, write_cluster};
-use titan_tests::test_env::{Desk, Running};
+use titan_tests::test_env::batches::{self, latest_batch_id};
+use titan_tests::test_env::shell_hosts::{THREE_HOSTS, wait_for_task_counts, write_shell_cluster};
+use titan_tests::test_env::{TestEnv, TestProcess};
 use titan_tests::testbed::Signal;
 
-const LIST: &str = "find . -type f | sort | xargs";
+const LIST_FILES_SCRIPT: &str = "find . -type f | sort | xargs";
 
-fn project() -> Desk {
-    let desk = Desk::new();
-    write_cluster(&desk, &["alpha"], 2);
-    desk.write(".gitignore", ".env\nresults/\nc.toml\n");
-    desk.write("run.sh", "echo old $1");
+fn env_with_project() -> TestEnv {
+    let env = TestEnv::new();
+    write_shell_cluster(&env, &["alpha"], 2);
+    env.write(".gitignore", ".env\nresults/\nc.toml\n");
+    env.write("run.sh", "echo old $1");
     for name in [".env", ".git/HEAD", "results/old", "pkg/code.py", "pkg/__pycache__/code.pyc", ".venv/pyvenv.cfg"] {
-        desk.write(name, name);
+        env.write(name, name);
     }
-    desk
+    env
 }
 
 #[test]
-fn ignored_files_stay_here_unless_they_are_named() {
-    let desk = project();
-    let sent = |options: &str| {
-        desk.sh(&format!("$titan map --cluster c.toml -n0 --sync {options} -s '{LIST}' ::: 1")).expect(0)
+fn ignored_files_are_uploaded_only_if_listed_explicitly() {
+    let env = env_with_project();
+    let list_synced_files = |options: &str| {
+        env.run_sh(&format!("$titan map --cluster c.toml -n0 --sync {options} -s '{LIST_FILES_SCRIPT}' ::: 1"))
+            .assert_exit_code(0)
     };
-    let outcome = sent("");
-    assert_eq!(outcome.text(), "./.gitignore ./pkg/code.py ./run.sh\n");
+    let output = list_synced_files("");
+    assert_eq!(output.stdout_text(), "./.gitignore ./pkg/code.py ./run.sh\n");
     assert_eq!(
-        outcome.stderr,
+        output.stderr,
         "titan: syncing 3 files (43 B); leaving out .env, .git/, .venv/, c.toml, results/, pkg/__pycache__/\n"
     );
     assert_eq!(
-        sent("--exclude '*.py' --base .env -i results/old").text(),
+        list_synced_files("--exclude '*.py' --base .env -i results/old").stdout_text(),
         "./.env ./.gitignore ./results/old ./run.sh\n"
     );
-    desk.write(".titanignore", "pkg\n.*\n!results/\n");
-    assert_eq!(sent("").text(), "./results/old ./run.sh\n");
-    desk.run("map --sync --dry-run echo ::: 1").expect(0).says("  send      run.sh\n").says("  leave out pkg/\n");
+    env.write(".titanignore", "pkg\n.*\n!results/\n");
+    assert_eq!(list_synced_files("").stdout_text(), "./results/old ./run.sh\n");
+    env.run_titan("map --sync --dry-run echo ::: 1")
+        .assert_exit_code(0)
+        .assert_stderr_contains("  send      run.sh\n")
+        .assert_stderr_contains("  leave out pkg/\n");
 }
 
 #[test]
-fn new_and_changed_files_come_back_and_caches_do_not() {
-    let desk = project();
+fn new_and_changed_files_are_downloaded_except_caches() {
+    let env = env_with_project();
     let script =
         "echo {} > results/{}; echo x > pkg/new-{}; mkdir pkg/__pycache__; touch pkg/__pycache__/{}.pyc; rm .gitignore";
-    desk.sh(&format!("$titan map --cluster c.toml --sync -s '{script}; test {{}} = a || echo new > run.sh' ::: a b"))
-        .expect(0);
+    env.run_sh(&format!(
+        "$titan map --cluster c.toml --sync -s '{script}; test {{}} = a || echo new > run.sh' ::: a b"
+    ))
+    .assert_exit_code(0);
     assert_eq!(
-        desk.sh("find results pkg .gitignore -type f | sort | xargs; cat run.sh").text(),
+        env.run_sh("find results pkg .gitignore -type f | sort | xargs; cat run.sh").stdout_text(),
         ".gitignore pkg/__pycache__/code.pyc pkg/code.py pkg/new-a pkg/new-b results/a results/b results/old\nnew\n"
     );
-    desk.sh("$titan map --cluster c.toml --sync -o results/{} -s 'touch results/{} other' ::: c")
-        .expect(0)
-        .says("titan fetch");
-    assert!(desk.path("results/c").exists() && !desk.path("other").exists());
-    desk.wait_until_tidy();
+    env.run_sh("$titan map --cluster c.toml --sync -o results/{} -s 'touch results/{} other' ::: c")
+        .assert_exit_code(0)
+        .assert_stderr_contains("titan fetch");
+    assert!(env.path("results/c").exists() && !env.path("other").exists());
+    env.wait_for_cleanup();
 }
 
 #[test]
-fn a_task_cannot_disturb_later_tasks_or_the_cache() {
-    let desk = project();
+fn task_changes_do_not_affect_later_tasks_or_cache() {
+    let env = env_with_project();
     let script = "cat run.sh pkg/code.py; ls; echo {} >> run.sh; chmod 0 run.sh; rm -r pkg; touch litter; exit 1";
-    for place in ["--cluster c.toml", "--cluster c.toml", "--local"] {
-        let outcome = desk.sh(&format!("$titan map {place} -j1 --sync -s '{script}' ::: 1 2 3")).expect(1);
-        assert_eq!(outcome.text(), "echo old $1pkg/code.pypkg\nresults\nrun.sh\n".repeat(3));
+    for host_options in ["--cluster c.toml", "--cluster c.toml", "--local"] {
+        let output =
+            env.run_sh(&format!("$titan map {host_options} -j1 --sync -s '{script}' ::: 1 2 3")).assert_exit_code(1);
+        assert_eq!(output.stdout_text(), "echo old $1pkg/code.pypkg\nresults\nrun.sh\n".repeat(3));
     }
 }
 
 #[test]
-fn a_file_that_is_edited_locally_is_not_overwritten() {
-    let desk = project();
-    let line =
-        format!("$titan map -v --cluster c.toml --sync -s '{}; echo {{}} > run.sh' ::: task", desk.blocking_script());
-    let mut running = Running::start(&mut batches::line(&desk, &line));
-    running.wait_for("task 1 started");
-    desk.write("run.sh", "mine");
-    desk.unblock();
-    running.wait().expect(0).says("run.sh was edited locally");
-    assert_eq!((desk.text("run.sh"), desk.text(&format!("run.{}-1.sh", id(&desk)))), ("mine".into(), "task\n".into()));
+fn locally_edited_file_is_not_overwritten() {
+    let env = env_with_project();
+    let command_line =
+        format!("$titan map -v --cluster c.toml --sync -s '{}; echo {{}} > run.sh' ::: task", env.blocking_script());
+    let mut titan = TestProcess::spawn(&mut batches::exec_command(&env, &command_line));
+    titan.wait_for_stderr("task 1 started");
+    env.write("run.sh", "mine");
+    env.unblock_tasks();
+    titan.wait().assert_exit_code(0).assert_stderr_contains("run.sh was edited locally");
+    assert_eq!(
+        (env.read_text("run.sh"), env.read_text(&format!("run.{}-1.sh", latest_batch_id(&env)))),
+        ("mine".into(), "task\n".into())
+    );
 }
 
 #[test]
-fn resume_reports_changed_inputs_and_uses_the_chosen_version() {
-    for (files, option, expected) in
+fn resume_reports_changed_inputs_and_uses_chosen_version() {
+    for (file_options, resume_option, expected) in
         [("--sync", "", "old 2\n"), ("--base run.sh", "", "old 2\n"), ("--sync", "--inputs new", "new 2\n")]
     {
-        let desk = project();
-        let line = format!(
-            "$titan map -v --cluster c.toml -j1 {files} -s 'test {{}} = 1 || {}; sh run.sh {{}}' ::: 1 2",
-            desk.blocking_script()
+        let env = env_with_project();
+        let command_line = format!(
+            "$titan map -v --cluster c.toml -j1 {file_options} -s 'test {{}} = 1 || {}; sh run.sh {{}}' ::: 1 2",
+            env.blocking_script()
         );
-        let mut running = Running::start(&mut batches::line(&desk, &line));
-        running.wait_for("task 2 started");
-        running.signal(Signal::INT);
-        assert_eq!(running.wait().text(), "old 1\n");
-        desk.write("run.sh", "echo new $1");
-        std::fs::remove_dir_all(desk.home().join(".cache/titan/blobs")).unwrap();
-        desk.unblock();
-        let resumed = desk.run(&format!("resume {option}")).expect(0);
-        resumed.says("changed since the batch started: run.sh;");
-        assert_eq!(resumed.text(), expected);
+        let mut titan = TestProcess::spawn(&mut batches::exec_command(&env, &command_line));
+        titan.wait_for_stderr("task 2 started");
+        titan.send_signal(Signal::INT);
+        assert_eq!(titan.wait().stdout_text(), "old 1\n");
+        env.write("run.sh", "echo new $1");
+        std::fs::remove_dir_all(env.home().join(".cache/titan/blobs")).unwrap();
+        env.unblock_tasks();
+        let output = env.run_titan(&format!("resume {resume_option}")).assert_exit_code(0);
+        output.assert_stderr_contains("changed since the batch started: run.sh;");
+        assert_eq!(output.stdout_text(), expected);
     }
 }
 
 #[test]
-fn a_retry_gets_the_fix() {
-    let desk = project();
-    desk.write("run.sh", "exit 1");
-    desk.run("map --cluster c.toml --sync sh run.sh ::: 1").expect(1);
-    desk.write("run.sh", "echo fixed");
-    assert_eq!(desk.run("resume --retry-failed").expect(0).text(), "fixed\n");
+fn retry_failed_uses_updated_files() {
+    let env = env_with_project();
+    env.write("run.sh", "exit 1");
+    env.run_titan("map --cluster c.toml --sync sh run.sh ::: 1").assert_exit_code(1);
+    env.write("run.sh", "echo fixed");
+    assert_eq!(env.run_titan("resume --retry-failed").assert_exit_code(0).stdout_text(), "fixed\n");
 }
 
 #[test]
-fn a_detached_batch_runs_the_snapshot() {
-    let desk = project();
-    write_cluster(&desk, &THREE_HOSTS, 1);
-    // Too large for the batch directory.
-    desk.write("data", vec![b'x'; 33 << 20]);
-    let script = format!("{}; (sh run.sh {{}}; wc -c < data) > results/{{}}", desk.blocking_script());
-    desk.sh(&format!("$titan map --cluster c.toml --sync --detach -s '{script}' ::: 1 2 3 4")).expect(0);
-    desk.write("run.sh", "echo new");
-    desk.write("data", "new");
-    wait_for_counts(&desk, 0, 3);
-    desk.unblock();
-    desk.run("attach").expect(0);
-    assert_eq!(desk.text("results/4"), format!("old 4\n{}\n", 33 << 20));
-    assert_eq!(desk.text("run.sh"), "echo new");
+fn detached_batch_uses_snapshot_despite_later_edits() {
+    let env = env_with_project();
+    write_shell_cluster(&env, &THREE_HOSTS, 1);
+    // This file is too large to be copied into the batch directory.
+    env.write("data", vec![b'x'; 33 << 20]);
+    let script = format!("{}; (sh run.sh {{}}; wc -c < data) > results/{{}}", env.blocking_script());
+    env.run_sh(&format!("$titan map --cluster c.toml --sync --detach -s '{script}' ::: 1 2 3 4")).assert_exit_code(0);
+    env.write("run.sh", "echo new");
+    env.write("data", "new");
+    wait_for_task_counts(&env, 0, 3);
+    env.unblock_tasks();
+    env.run_titan("attach").assert_exit_code(0);
+    assert_eq!(env.read_text("results/4"), format!("old 4\n{}\n", 33 << 20));
+    assert_eq!(env.read_text("run.sh"), "echo new");
 }
 
 #[test]
-fn base_takes_the_current_directory_and_tasks_may_write_to_it() {
-    let desk = project();
-    std::os::unix::fs::symlink("/bin/sh", desk.path(".venv/python")).unwrap();
-    let outcome = desk
-        .sh("$titan map --cluster c.toml -j1 --base . -s '.venv/python run.sh {}; echo exit > run.sh' ::: a b")
-        .expect(0);
-    assert_eq!(outcome.text(), "old a\nold b\n");
-    assert_eq!(desk.text("run.sh"), "echo old $1");
+fn base_accepts_current_directory_as_writable_copy() {
+    let env = env_with_project();
+    std::os::unix::fs::symlink("/bin/sh", env.path(".venv/python")).unwrap();
+    let output = env
+        .run_sh("$titan map --cluster c.toml -j1 --base . -s '.venv/python run.sh {}; echo exit > run.sh' ::: a b")
+        .assert_exit_code(0);
+    assert_eq!(output.stdout_text(), "old a\nold b\n");
+    assert_eq!(env.read_text("run.sh"), "echo old $1");
 }
 
 #[test]
-fn a_task_waits_for_disk_space_for_its_base_files() {
-    let desk = project();
-    desk.write("data", vec![b'x'; 3 << 20]);
-    let line = "TMPDIR=$PWD/small $titan map --cluster c.toml -j6 -n0 --base data -s 'sleep 0.2; wc -c < data' ::: 1 2 3 4 5 6";
-    let Some(outcome) = desk.sh_with_small_disk("small", 8 << 20, line) else { return };
-    assert_eq!(outcome.expect(0).text(), format!("{}\n", 3 << 20).repeat(6));
+fn task_waits_for_disk_space_for_base_files() {
+    let env = env_with_project();
+    env.write("data", vec![b'x'; 3 << 20]);
+    let command_line = "TMPDIR=$PWD/small $titan map --cluster c.toml -j6 -n0 --base data -s 'sleep 0.2; wc -c < data' ::: 1 2 3 4 5 6";
+    let Some(output) = env.run_sh_with_small_disk("small", 8 << 20, command_line) else { return };
+    assert_eq!(output.assert_exit_code(0).stdout_text(), format!("{}\n", 3 << 20).repeat(6));
 }
 
 #[test]
-fn a_file_that_was_not_sent_is_named_with_the_option_to_add() {
-    let desk = project();
-    desk.run("map --cluster c.toml sh run.sh ::: a")
-        .expect(1)
-        .says("add --sync to send the current directory, or --base run.sh");
-    desk.run("map --cluster c.toml -n0 --sync cat .env ::: a").expect(1).says("not sent to the tasks: add --base .env");
-    desk.run("map --cluster c.toml --sync cat ::: .env")
-        .expect(2)
-        .says("'.env' is a local file that --sync leaves out");
-    desk.run("map --sync --exclude {a echo ::: a").expect(2).says("invalid exclude pattern");
+fn missing_file_error_suggests_upload_option() {
+    let env = env_with_project();
+    env.run_titan("map --cluster c.toml sh run.sh ::: a")
+        .assert_exit_code(1)
+        .assert_stderr_contains("add --sync to send the current directory, or --base run.sh");
+    env.run_titan("map --cluster c.toml -n0 --sync cat .env ::: a")
+        .assert_exit_code(1)
+        .assert_stderr_contains("not sent to the tasks: add --base .env");
+    env.run_titan("map --cluster c.toml --sync cat ::: .env")
+        .assert_exit_code(2)
+        .assert_stderr_contains("'.env' is a local file that --sync leaves out");
+    env.run_titan("map --sync --exclude {a echo ::: a")
+        .assert_exit_code(2)
+        .assert_stderr_contains("invalid exclude pattern");
 }
 
 #[test]
-fn setup_reads_the_shared_files_and_its_errors_are_shown() {
-    let desk = project();
-    for files in ["--sync", "--base run.sh"] {
+fn setup_can_read_shared_files_and_reports_errors() {
+    let env = env_with_project();
+    for file_options in ["--sync", "--base run.sh"] {
         let setup = "no-such-activate env; export CODE=\"$(cat run.sh)\"";
-        let outcome =
-            desk.sh(&format!("$titan map --cluster c.toml {files} --setup '{setup}' printenv ::: CODE")).expect(0);
-        assert_eq!(outcome.says("no-such-activate").text(), "echo old $1\n");
+        let output = env
+            .run_sh(&format!("$titan map --cluster c.toml {file_options} --setup '{setup}' printenv ::: CODE"))
+            .assert_exit_code(0);
+        assert_eq!(output.assert_stderr_contains("no-such-activate").stdout_text(), "echo old $1\n");
     }
 }
 
 #[test]
-fn a_batch_file_has_the_same_keys() {
-    let desk = project();
-    let file = "[defaults]\nsync = true\nexclude = ['pkg']\n\
+fn batch_file_supports_and_validates_sync_keys() {
+    let env = env_with_project();
+    let batch_file = "[defaults]\nsync = true\nexclude = ['pkg']\n\
         [[job]]\nname = 'train'\narray = { n = [1, 2] }\nshared_inputs = ['.env']\nshell = 'test ! -e pkg && cat .env > results/{n}'\n\
         [[job]]\nname = 'sum'\nafter = ['train']\nshell = 'cat results/* > results/sum'\n";
-    desk.write("jobs.toml", file);
-    desk.run("batch jobs.toml --cluster c.toml").expect(0).says("syncing");
-    assert_eq!(desk.text("results/sum"), ".env.env");
+    env.write("jobs.toml", batch_file);
+    env.run_titan("batch jobs.toml --cluster c.toml").assert_exit_code(0).assert_stderr_contains("syncing");
+    assert_eq!(env.read_text("results/sum"), ".env.env");
 
-    desk.write(
+    env.write(
         "jobs.toml",
         "[[job]]\nname = 'a'\nshell = 'true'\nexclude = ['x']\ngpus = 1.5\ncheckpoint = '../x'\nshared_inputs = ['/x']",
     );
-    let refused = desk.run("batch jobs.toml --check").expect(2);
-    refused
-        .says("exclude has no effect without sync")
-        .says("a whole number of GPUs")
-        .says("checkpoint '../x' must be a relative path");
+    let output = env.run_titan("batch jobs.toml --check").assert_exit_code(2);
+    output
+        .assert_stderr_contains("exclude has no effect without sync")
+        .assert_stderr_contains("a whole number of GPUs")
+        .assert_stderr_contains("checkpoint '../x' must be a relative path");
 }
 
 #[test]
-fn a_file_that_the_task_never_saw_is_backed_up_before_it_is_replaced() {
-    let desk = project();
-    let outcome =
-        desk.sh("$titan map --cluster c.toml --sync -s 'echo {} | tee run.sh >> results/old' ::: new").expect(0);
-    outcome.says("tasks replaced local files that were not sent to them: results/old\n");
-    assert_eq!(desk.text("results/old"), "new\n");
-    assert_eq!(std::fs::read(batches::newest(&desk).join("replaced/results/old")).unwrap(), b"results/old");
+fn unsynced_file_is_backed_up_before_replacement() {
+    let env = env_with_project();
+    let output = env
+        .run_sh("$titan map --cluster c.toml --sync -s 'echo {} | tee run.sh >> results/old' ::: new")
+        .assert_exit_code(0);
+    output.assert_stderr_contains("tasks replaced local files that were not sent to them: results/old\n");
+    assert_eq!(env.read_text("results/old"), "new\n");
+    assert_eq!(std::fs::read(batches::latest_batch_dir(&env).join("replaced/results/old")).unwrap(), b"results/old");
 }
 
 #[test]
-fn likely_mistakes_are_named() {
-    let desk = project();
-    desk.run("map --sync --checkpoint pkg true ::: a")
-        .expect(0)
-        .says("every task starts from the local checkpoint pkg");
-    desk.run("map --checkpoint typo false ::: a")
-        .expect(1)
-        .says("cannot save checkpoint typo: the task has not created it");
-    desk.write(".venv/bin/python", "");
-    desk.run("map --sync .venv/bin/python ::: a").expect(2).says("add --venv");
-    desk.write(".titanignore", b"\xff\xfes\0\n\0");
-    desk.run("map --sync true ::: a").expect(2).says("'.titanignore' is encoded in UTF-16");
+fn likely_mistakes_are_reported() {
+    let env = env_with_project();
+    env.run_titan("map --sync --checkpoint pkg true ::: a")
+        .assert_exit_code(0)
+        .assert_stderr_contains("every task starts from the local checkpoint pkg");
+    env.run_titan("map --checkpoint typo false ::: a")
+        .assert_exit_code(1)
+        .assert_stderr_contains("cannot save checkpoint typo: the task has not created it");
+    env.write(".venv/bin/python", "");
+    env.run_titan("map --sync .venv/bin/python ::: a").assert_exit_code(2).assert_stderr_contains("add --venv");
+    env.write(".titanignore", b"\xff\xfes\0\n\0");
+    env.run_titan("map --sync true ::: a")
+        .assert_exit_code(2)
+        .assert_stderr_contains("'.titanignore' is encoded in UTF-16");
 }
 
 #[test]
-fn a_project_of_many_files_arrives_whole() {
-    let desk = project();
-    (0..600).for_each(|number| drop(desk.write(&format!("data/{}/{number}", number % 7), number.to_string())));
-    let sums = "cksum data/*/*";
+fn project_with_many_files_is_uploaded_intact() {
+    let env = env_with_project();
+    (0..600).for_each(|number| drop(env.write(&format!("data/{}/{number}", number % 7), number.to_string())));
+    let checksum_script = "cksum data/*/*";
     assert_eq!(
-        desk.sh(&format!("$titan map --cluster c.toml -n0 --sync -s '{sums}' ::: 1")).expect(0).text(),
-        desk.sh(sums).text()
+        env.run_sh(&format!("$titan map --cluster c.toml -n0 --sync -s '{checksum_script}' ::: 1"))
+            .assert_exit_code(0)
+            .stdout_text(),
+        env.run_sh(checksum_script).stdout_text()
     );
 }

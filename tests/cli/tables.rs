@@ -1,50 +1,53 @@
-//! Tables and lists as people save them, through `titan map`: each is read as the clean file, or refused before anything runs.
+//! Tests of how `titan map` reads tables and lists in real-world formats.
+//!
+//! Each file is either parsed like its plain UTF-8 equivalent, or rejected before any task runs.
 
-use titan_tests::test_env::Desk;
+use titan_tests::test_env::TestEnv;
 
-/// Asserts that a line of sh, with a table beside it, prints this text, and that titan says nothing else.
+/// Writes `table` to `t.csv` and runs `script`. Asserts that stdout equals `expected` and that stderr is empty.
 #[track_caller]
-fn prints(table: impl AsRef<[u8]>, text: &str, expected: &str) {
-    let desk = Desk::new();
-    desk.write("t.csv", table);
-    let outcome = desk.sh(text).expect(0);
-    assert_eq!((&*outcome.text(), &*outcome.stderr), (expected, ""), "{text}");
+fn assert_prints(table: impl AsRef<[u8]>, script: &str, expected: &str) {
+    let env = TestEnv::new();
+    env.write("t.csv", table);
+    let output = env.run_sh(script).assert_exit_code(0);
+    assert_eq!((&*output.stdout_text(), &*output.stderr), (expected, ""), "{script}");
 }
 
-/// Asserts that a line of sh is refused before anything begins, with these words.
+/// Writes `table` to `t.csv` and runs `script`. Asserts that titan starts no batch, and fails with an error that
+/// contains all `expected_texts`.
 #[track_caller]
-fn refuses(table: impl AsRef<[u8]>, text: &str, words: &[&str]) {
-    let desk = Desk::new();
-    desk.write("t.csv", table);
-    let outcome = desk.sh(text).expect(2);
-    assert_eq!(outcome.text(), "", "{text}");
-    for word in words {
-        assert!(outcome.stderr.contains(word), "{word:?} isn't in: {}", outcome.stderr);
+fn assert_rejected(table: impl AsRef<[u8]>, script: &str, expected_texts: &[&str]) {
+    let env = TestEnv::new();
+    env.write("t.csv", table);
+    let output = env.run_sh(script).assert_exit_code(2);
+    assert_eq!(output.stdout_text(), "", "{script}");
+    for text in expected_texts {
+        assert!(output.stderr.contains(text), "{text:?} isn't in: {}", output.stderr);
     }
-    assert_eq!(desk.work_files(), ["t.csv"], "{text}");
-    assert!(!desk.batches().exists(), "{text}");
+    assert_eq!(env.work_files(), ["t.csv"], "{script}");
+    assert!(!env.batches_dir().exists(), "{script}");
 }
 
-fn utf16(text: &str, unit: fn(u16) -> [u8; 2]) -> Vec<u8> {
-    text.encode_utf16().flat_map(unit).collect()
+fn encode_utf16(text: &str, to_bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
+    text.encode_utf16().flat_map(to_bytes).collect()
 }
 
 #[test]
-fn a_table_is_read_as_the_clean_file_however_it_was_saved() {
-    const CLEAN: &str = "city,days\nKöln,3\nOslo,5\n";
-    let dos = CLEAN.replace('\n', "\r\n");
-    for saved in [
-        CLEAN.as_bytes().to_vec(),
-        dos.clone().into_bytes(),
-        format!("\u{feff}{dos}").into_bytes(),
-        CLEAN.replace('\n', "\r").into_bytes(),
-        utf16(&format!("\u{feff}{dos}"), u16::to_le_bytes),
-        utf16(&format!("\u{feff}{CLEAN}"), u16::to_be_bytes),
+fn table_parsing_normalizes_encoding_line_endings_and_whitespace() {
+    const PLAIN_CSV: &str = "city,days\nKöln,3\nOslo,5\n";
+    let crlf_csv = PLAIN_CSV.replace('\n', "\r\n");
+    for table in [
+        PLAIN_CSV.as_bytes().to_vec(),
+        crlf_csv.clone().into_bytes(),
+        format!("\u{feff}{crlf_csv}").into_bytes(),
+        PLAIN_CSV.replace('\n', "\r").into_bytes(),
+        encode_utf16(&format!("\u{feff}{crlf_csv}"), u16::to_le_bytes),
+        encode_utf16(&format!("\u{feff}{PLAIN_CSV}"), u16::to_be_bytes),
         "\"city\",\"days\"\r\n\"Köln\",\"3\"\r\n\"Oslo\",\"5\"\r\n".into(),
         "\ncity , days\n\nKöln, 3\n,\nOslo ,5\n,,\n".into(),
     ] {
-        prints(
-            saved,
+        assert_prints(
+            table,
             "$titan map -k --colsep , --header : echo '{days} in {city}' :::: t.csv",
             "3 in Köln\n5 in Oslo\n",
         );
@@ -52,58 +55,80 @@ fn a_table_is_read_as_the_clean_file_however_it_was_saved() {
 }
 
 #[test]
-fn cells_in_quotes_hold_separators_and_lines() {
+fn quoted_cells_can_contain_separators_and_newlines() {
     let table = "who,note\n\"Doe, Jane\",\"two\nlines\"\n\"5\"\" nail\",x\n";
-    prints(
+    assert_prints(
         table,
         "$titan map -k --colsep , --header : echo '<{who}|{note}>' :::: t.csv",
         "<Doe, Jane|two\nlines>\n<5\" nail|x>\n",
     );
-    prints("\"a;b\";c\n", "$titan map --csv --colsep ';' echo '{2} {1}' :::: t.csv", "c a;b\n");
-    prints("\"a,b\",c\n", "cat t.csv | $titan map --csv -s 'echo {2} \"{1}\"'", "c a,b\n");
-    // Quotes that don't enclose a cell are characters. With --csv they are refused.
-    prints(
+    assert_prints("\"a;b\";c\n", "$titan map --csv --colsep ';' echo '{2} {1}' :::: t.csv", "c a;b\n");
+    assert_prints("\"a,b\",c\n", "cat t.csv | $titan map --csv -s 'echo {2} \"{1}\"'", "c a,b\n");
+    // Quotes that do not enclose an entire cell are literal characters. With `--csv`, they are an error.
+    assert_prints(
         "\"a\" or \"b\",c\n\"d,e\n",
         "$titan map -k --colsep , echo '{2}-{1}' :::: t.csv",
         "c-\"a\" or \"b\"\ne-\"d\n",
     );
-    refuses("a,b\n\"c,d\n", "$titan map --csv echo {1} :::: t.csv", &["t.csv, line 2", "unbalanced double quotes"]);
+    assert_rejected(
+        "a,b\n\"c,d\n",
+        "$titan map --csv echo {1} :::: t.csv",
+        &["t.csv, line 2", "unbalanced double quotes"],
+    );
 }
 
 #[test]
-fn columns_and_further_sources_have_their_names_and_numbers() {
+fn placeholders_select_columns_and_sources_by_name_or_position() {
     let table = "model,lr\nsmall,0.1\nlarge\n";
-    let map = "$titan map -k --colsep , --header : echo '{model} {lr} {run} {3} {-1}' :::: t.csv ::: run 7 8 2>&1";
-    let told = "titan: t.csv, line 3: the row has 1 column, but the header has 2, so Titan leaves the missing columns \
+    let map_command =
+        "$titan map -k --colsep , --header : echo '{model} {lr} {run} {3} {-1}' :::: t.csv ::: run 7 8 2>&1";
+    let warning = "titan: t.csv, line 3: the row has 1 column, but the header has 2, so Titan leaves the missing columns \
          empty\n";
-    prints(table, map, &format!("{told}small 0.1 7 7 7\nsmall 0.1 8 8 8\nlarge  7 7 7\nlarge  8 8 8\n"));
-    refuses("a,b\n", "$titan map --colsep , echo {4} :::: t.csv ::: x", &["{4}", "each task has 3 values"]);
-    refuses("a,b\n", "$titan map --colsep , echo {3} :::: t.csv", &["{3}", "each task has 2 values"]);
+    assert_prints(
+        table,
+        map_command,
+        &format!("{warning}small 0.1 7 7 7\nsmall 0.1 8 8 8\nlarge  7 7 7\nlarge  8 8 8\n"),
+    );
+    assert_rejected("a,b\n", "$titan map --colsep , echo {4} :::: t.csv ::: x", &["{4}", "each task has 3 values"]);
+    assert_rejected("a,b\n", "$titan map --colsep , echo {3} :::: t.csv", &["{3}", "each task has 2 values"]);
 }
 
 #[test]
-fn a_word_that_is_no_column_is_refused_with_what_the_table_has() {
+fn unknown_column_error_shows_table_header() {
     let table = "Sample,depth\ns1,10\n";
-    let map = "$titan map --colsep , --header : -a t.csv";
-    let capital = ["unknown column 'sample': did you mean {Sample}?", "the first line of t.csv is 'Sample,depth'"];
-    refuses(table, &format!("{map} -s 'echo {{depth}} > {{sample}}.out'"), &capital);
-    refuses(table, &format!("{map} echo {{sample}}"), &capital);
-    refuses(table, &format!("{map} -o '{{sample.}}.out' touch {{Sample}}"), &capital);
-    refuses(table, &format!("{map} --trc '{{dpeth}}' touch {{Sample}}"), &["'dpeth': did you mean {depth}?"]);
-    refuses("id;n\n1;2\n", &format!("{map} echo {{id}}"), &["'id;n'", "--colsep ';'"]);
-    refuses("Runs of June\nid,n\n1,2\n", &format!("{map} echo {{id}}"), &["unknown column 'id'", "'Runs of June'"]);
+    let map_command = "$titan map --colsep , --header : -a t.csv";
+    let wrong_case_error =
+        ["unknown column 'sample': did you mean {Sample}?", "the first line of t.csv is 'Sample,depth'"];
+    assert_rejected(table, &format!("{map_command} -s 'echo {{depth}} > {{sample}}.out'"), &wrong_case_error);
+    assert_rejected(table, &format!("{map_command} echo {{sample}}"), &wrong_case_error);
+    assert_rejected(table, &format!("{map_command} -o '{{sample.}}.out' touch {{Sample}}"), &wrong_case_error);
+    assert_rejected(
+        table,
+        &format!("{map_command} --trc '{{dpeth}}' touch {{Sample}}"),
+        &["'dpeth': did you mean {depth}?"],
+    );
+    assert_rejected("id;n\n1;2\n", &format!("{map_command} echo {{id}}"), &["'id;n'", "--colsep ';'"]);
+    assert_rejected(
+        "Runs of June\nid,n\n1,2\n",
+        &format!("{map_command} echo {{id}}"),
+        &["unknown column 'id'", "'Runs of June'"],
+    );
 }
 
 #[test]
-fn braces_that_are_no_names_stay() {
+fn braces_without_column_name_are_left_unchanged() {
     let script = r#"x=5; awk "{ print \$1 }" /dev/null; echo "{1..3} ${x} %{code} {\"n\": {n}}""#;
-    prints("n\n7\n", &format!("$titan map --header : -s '{script}' :::: t.csv"), "{1..3} 5 %{code} {\"n\": 7}\n");
-    // Without a header there are no names.
-    prints("7\n", "$titan map echo {n} {} :::: t.csv", "{n} 7\n");
+    assert_prints(
+        "n\n7\n",
+        &format!("$titan map --header : -s '{script}' :::: t.csv"),
+        "{1..3} 5 %{code} {\"n\": 7}\n",
+    );
+    // Without a header, `{n}` is not a placeholder.
+    assert_prints("7\n", "$titan map echo {n} {} :::: t.csv", "{n} 7\n");
 }
 
 #[test]
-fn a_separator_is_a_pattern_or_the_character_that_was_typed() {
+fn column_separator_is_regex_or_literal() {
     for (separator, row) in [
         (r"\s+", "a \t b"),
         (" +", "a    b"),
@@ -116,18 +141,18 @@ fn a_separator_is_a_pattern_or_the_character_that_was_typed() {
         ("::", "a::b"),
         (" | ", "a | b"),
     ] {
-        prints(
+        assert_prints(
             format!("{row}\n"),
             &format!("$titan map --colsep '{separator}' echo '{{2}}_{{1}}' :::: t.csv"),
             "b_a\n",
         );
     }
-    refuses(
+    assert_rejected(
         "a b\n",
         r"$titan map --colsep '\s*' echo {1} :::: t.csv",
         &["matches the empty string", "use + instead of *"],
     );
-    refuses(
+    assert_rejected(
         "a b\n",
         "$titan map --colsep '[ ' echo {1} :::: t.csv",
         &["is not a valid regular expression", r"--colsep '\[ '"],
@@ -135,58 +160,67 @@ fn a_separator_is_a_pattern_or_the_character_that_was_typed() {
 }
 
 #[test]
-fn a_row_with_more_cells_than_names_is_refused_with_its_line() {
-    let map = "$titan map --colsep , --header : echo {out} :::: t.csv";
-    refuses("who,out\nDoe,a.dat\nSmith, John,b.dat\n", map, &["t.csv, line 3: the row has 3 columns", "double quotes"]);
+fn row_with_extra_cells_is_rejected_with_line_number() {
+    let map_command = "$titan map --colsep , --header : echo {out} :::: t.csv";
+    assert_rejected(
+        "who,out\nDoe,a.dat\nSmith, John,b.dat\n",
+        map_command,
+        &["t.csv, line 3: the row has 3 columns", "double quotes"],
+    );
 }
 
 #[test]
-fn the_first_row_of_a_pipe_runs_before_there_is_a_second() {
-    let writer = "{ printf 'n,m\\r\\n1,2\\r\\n'; until [ -e 2.seen ]; do sleep 0.02; done; printf '3,4\\r\\n'; }";
-    prints(
+fn first_piped_row_runs_before_second_arrives() {
+    let writer_script =
+        "{ printf 'n,m\\r\\n1,2\\r\\n'; until [ -e 2.seen ]; do sleep 0.02; done; printf '3,4\\r\\n'; }";
+    assert_prints(
         "",
-        &format!("{writer} | $titan map --colsep , --header : -s 'touch {{m}}.seen'; ls *.seen"),
+        &format!("{writer_script} | $titan map --colsep , --header : -s 'touch {{m}}.seen'; ls *.seen"),
         "2.seen\n4.seen\n",
     );
 }
 
 #[test]
-fn names_from_a_pipe_are_known_when_its_batch_is_gone_on_with() {
-    let desk = Desk::new();
-    let map = "printf 'n,m\\n1,2\\n3,4\\n' | $titan map -j1 --colsep , --header : -s 'test -e go && echo {m}'";
-    desk.sh(map).expect(1);
-    desk.write("go", "");
-    let outcome = desk.sh("$titan resume --retry-failed map");
-    assert_eq!(outcome.expect(0).text(), "2\n4\n");
+fn resume_restores_column_names_from_piped_header() {
+    let env = TestEnv::new();
+    let map_command = "printf 'n,m\\n1,2\\n3,4\\n' | $titan map -j1 --colsep , --header : -s 'test -e go && echo {m}'";
+    env.run_sh(map_command).assert_exit_code(1);
+    env.write("go", "");
+    let output = env.run_sh("$titan resume --retry-failed map");
+    assert_eq!(output.assert_exit_code(0).stdout_text(), "2\n4\n");
 }
 
 #[test]
-fn a_list_keeps_its_bytes_and_what_cant_be_one_is_called_by_its_name() {
-    let desk = Desk::new();
-    desk.write("t.csv", "a\r\nb\r\n");
-    let outcome = desk.sh("$titan map -k echo {}. :::: t.csv").expect(0);
-    assert_eq!(outcome.text(), "a\r.\nb\r.\n");
-    outcome.says(r"to remove it, use -d '\r\n'");
-    prints("a\r\nb\r\n", r"$titan map -k -d '\r\n' echo {}. :::: t.csv", "a.\nb.\n");
-    desk.write("t.csv", "a;b\n");
-    desk.sh("$titan map --csv echo :::: t.csv")
-        .expect(0)
-        .says("the row has only one field (for semicolon-separated fields, use --colsep ';')");
-    prints("a::b c::", "$titan map -k -d :: echo {}. :::: t.csv", "a.\nb c.\n");
-    refuses(
+fn lists_are_read_verbatim_and_wrong_formats_are_diagnosed() {
+    let env = TestEnv::new();
+    env.write("t.csv", "a\r\nb\r\n");
+    let output = env.run_sh("$titan map -k echo {}. :::: t.csv").assert_exit_code(0);
+    assert_eq!(output.stdout_text(), "a\r.\nb\r.\n");
+    output.assert_stderr_contains(r"to remove it, use -d '\r\n'");
+    assert_prints("a\r\nb\r\n", r"$titan map -k -d '\r\n' echo {}. :::: t.csv", "a.\nb.\n");
+    env.write("t.csv", "a;b\n");
+    env.run_sh("$titan map --csv echo :::: t.csv")
+        .assert_exit_code(0)
+        .assert_stderr_contains("the row has only one field (for semicolon-separated fields, use --colsep ';')");
+    assert_prints("a::b c::", "$titan map -k -d :: echo {}. :::: t.csv", "a.\nb c.\n");
+    assert_rejected(
         "a\rb\r",
         "$titan map echo :::: t.csv",
         &["t.csv: the input has CR (classic Mac OS) line endings", r"-d '\r'"],
     );
-    refuses("\"a; b\";3\n", "$titan map --csv echo :::: t.csv", &["--colsep ';'"]);
-    refuses(
+    assert_rejected("\"a; b\";3\n", "$titan map --csv echo :::: t.csv", &["--colsep ';'"]);
+    assert_rejected(
         b"\x1f\x8b\x08\0x",
         "$titan map echo :::: t.csv",
         &["t.csv: the input is compressed; decompress it first: zcat FILE"],
     );
-    refuses("a\0b\0", "cat t.csv | $titan map echo :::: t.csv", &["line 1: the value contains a NUL byte", "use -0"]);
-    refuses(
-        utf16("ab\ncd\n", u16::to_le_bytes),
+    assert_rejected(
+        "a\0b\0",
+        "cat t.csv | $titan map echo :::: t.csv",
+        &["line 1: the value contains a NUL byte", "use -0"],
+    );
+    assert_rejected(
+        encode_utf16("ab\ncd\n", u16::to_le_bytes),
         "$titan map echo :::: t.csv",
         &["the input is UTF-16LE without a byte-order mark", "iconv"],
     );

@@ -1,159 +1,176 @@
-//! Containers as hosts and as tasks, with a real Kubernetes and a real podman.
+//! Tests for containers, both as hosts and as processes started by tasks. They use real Kubernetes and podman.
 
 use std::fs;
 
-use titan_tests::kubernetes_cluster::Kubernetes;
+use titan_tests::kubernetes_cluster::KubernetesCluster;
+use titan_tests::local_comparison::assert_matches_local_run;
 use titan_tests::podman::Podman;
-use titan_tests::same_bytes::assert_same_bytes;
-use titan_tests::test_env::running::send_signal;
-use titan_tests::test_env::{Desk, PATIENCE, Running};
-use titan_tests::testbed::wait::holds_within;
+use titan_tests::test_env::process::send_signal;
+use titan_tests::test_env::{TestEnv, TestProcess, WAIT_TIMEOUT};
+use titan_tests::testbed::wait::poll_until;
 use titan_tests::testbed::{Signal, wait_until};
 
-/// Writes `cluster.toml` with one host.
-fn write_cluster_file(desk: &Desk, container: &str) {
-    desk.write("cluster.toml", format!("[[host]]\ncontainer = \"{container}\"\n"));
+/// Writes a `cluster.toml` whose only host is `container`.
+fn write_cluster_file(env: &TestEnv, container: &str) {
+    env.write("cluster.toml", format!("[[host]]\ncontainer = \"{container}\"\n"));
 }
 
 #[test]
-fn a_pod_runs_commands() {
-    let Some(kubernetes) = Kubernetes::start() else { return };
-    let image = Kubernetes::IMAGE;
+fn existing_pod_runs_commands() {
+    let Some(kubernetes) = KubernetesCluster::start() else { return };
+    let image = KubernetesCluster::IMAGE;
     kubernetes.apply(&format!(
         "apiVersion: v1\nkind: Pod\nmetadata: {{name: pod-1}}\nspec: {{containers: [{{name: box, image: '{image}'}}]}}"
     ));
     kubernetes.kubectl(&["wait", "--for=condition=Ready", "--timeout=60s", "pod/pod-1"]);
-    let desk = Desk::new();
-    write_cluster_file(&desk, "kubectl:pod-1");
-    let map = ["map", "--cluster", "cluster.toml", "-k", "-s", "echo {} $(hostname)", ":::", "a", "b"];
-    let outcome = Running::start(&mut kubernetes.titan(&desk, &map)).wait().expect(0);
-    assert_eq!(outcome.text(), "a pod-1\nb pod-1\n");
+    let env = TestEnv::new();
+    write_cluster_file(&env, "kubectl:pod-1");
+    let args = ["map", "--cluster", "cluster.toml", "-k", "-s", "echo {} $(hostname)", ":::", "a", "b"];
+    let output = TestProcess::spawn(&mut kubernetes.titan_command(&env, &args)).wait().assert_exit_code(0);
+    assert_eq!(output.stdout_text(), "a pod-1\nb pod-1\n");
 
-    let mut as_alice = kubernetes.titan(&desk, &map);
-    let outcome = Running::start(as_alice.env("KUBECONFIG", kubernetes.user_config())).wait();
-    outcome.says("User \"alice\" cannot").says("check that 'kubectl exec -i pod-1 -- sh' ");
+    // The user alice has no permissions.
+    let mut alice_command = kubernetes.titan_command(&env, &args);
+    let output = TestProcess::spawn(alice_command.env("KUBECONFIG", kubernetes.user_kubeconfig())).wait();
+    output
+        .assert_stderr_contains("User \"alice\" cannot")
+        .assert_stderr_contains("check that 'kubectl exec -i pod-1 -- sh' ");
 }
 
 #[test]
-fn images_and_files_from_a_podman_container_equal_local_ones() {
+fn podman_container_results_match_local_run() {
     let Some(podman) = Podman::start() else { return };
-    podman.run_container("c1");
-    let desk = Desk::new();
-    desk.write("c.toml", "[[host]]\ncontainer = 'podman:c1'");
-    let titan = |arguments: &[&str]| Running::start(&mut podman.titan(&desk, arguments)).wait();
-    assert_same_bytes(&desk.path(""), "--cluster=c.toml", titan);
+    podman.start_container("c1");
+    let env = TestEnv::new();
+    env.write("c.toml", "[[host]]\ncontainer = 'podman:c1'");
+    let run_titan = |args: &[&str]| TestProcess::spawn(&mut podman.titan_command(&env, args)).wait();
+    assert_matches_local_run(&env.path(""), "--cluster=c.toml", run_titan);
 }
 
 #[test]
-fn a_custom_command_runs_tasks_in_the_shell_that_it_starts() {
+fn custom_command_host_runs_tasks_in_its_shell() {
     let Some(podman) = Podman::start() else { return };
-    podman.run_container("c2");
-    let desk = Desk::new();
-    desk.write("c.toml", "[[host]]\ncommand = ['podman', 'exec', '-i', '--env', 'LANG=C.UTF-8', 'c2', 'sh']");
-    let map = ["map", "--cluster=c.toml", "-s", "echo {} $TITAN_HOST $LANG", ":::", "a"];
-    assert_eq!(Running::start(&mut podman.titan(&desk, &map)).wait().expect(0).text(), "a c2 C.UTF-8\n");
+    podman.start_container("c2");
+    let env = TestEnv::new();
+    env.write("c.toml", "[[host]]\ncommand = ['podman', 'exec', '-i', '--env', 'LANG=C.UTF-8', 'c2', 'sh']");
+    let args = ["map", "--cluster=c.toml", "-s", "echo {} $TITAN_HOST $LANG", ":::", "a"];
+    assert_eq!(
+        TestProcess::spawn(&mut podman.titan_command(&env, &args)).wait().assert_exit_code(0).stdout_text(),
+        "a c2 C.UTF-8\n"
+    );
 }
 
-/// Cancels the only batch of the desk.
+/// Runs `titan cancel` on the only batch in `env`.
 #[track_caller]
-fn cancel(podman: &Podman, desk: &Desk) {
-    let mut batches = fs::read_dir(desk.batches()).unwrap().flatten().filter(|entry| entry.path().is_dir());
-    Running::start(podman.titan(desk, &["cancel"]).arg(batches.next().unwrap().file_name())).wait().expect(0);
+fn cancel_only_batch(podman: &Podman, env: &TestEnv) {
+    let mut batch_dirs = fs::read_dir(env.batches_dir()).unwrap().flatten().filter(|entry| entry.path().is_dir());
+    TestProcess::spawn(podman.titan_command(env, &["cancel"]).arg(batch_dirs.next().unwrap().file_name()))
+        .wait()
+        .assert_exit_code(0);
 }
 
-/// Asserts that only process 1 is left in the container, once titan's processes have exited.
+/// Asserts that titan's processes exit and are reaped, so that the container has only PID 1 and the `ps` command
+/// itself.
 #[track_caller]
-fn assert_no_process_is_left(podman: &Podman, container: &str) {
-    let mut processes = String::new();
-    let is_clean = holds_within(PATIENCE, || {
-        processes = podman.podman(&["exec", container, "ps", "-o", "stat,comm"]);
-        processes.lines().skip(1).filter_map(|line| line.split_whitespace().nth(1)).eq(["sleep", "ps"])
+fn assert_no_leftover_processes(podman: &Podman, container: &str) {
+    let mut ps_output = String::new();
+    let is_clean = poll_until(WAIT_TIMEOUT, || {
+        ps_output = podman.run_podman(&["exec", container, "ps", "-o", "stat,comm"]);
+        ps_output.lines().skip(1).filter_map(|line| line.split_whitespace().nth(1)).eq(["sleep", "ps"])
     });
-    assert!(is_clean, "{processes}");
+    assert!(is_clean, "{ps_output}");
 }
 
 #[test]
-fn a_batch_leaves_no_zombies_in_a_container_without_an_init_process() {
+fn batch_leaves_no_zombies_in_container_without_init() {
     let Some(podman) = Podman::start() else { return };
-    podman.run_container("c1");
-    let desk = Desk::new();
-    write_cluster_file(&desk, "podman:c1");
-    let map = ["map", "-v", "--cluster", "cluster.toml", "-s", "sleep 1000 & sleep {}", ":::"];
-    Running::start(podman.titan(&desk, &map).arg("0")).wait().expect(0);
-    assert_no_process_is_left(&podman, "c1");
+    podman.start_container("c1");
+    let env = TestEnv::new();
+    write_cluster_file(&env, "podman:c1");
+    let args = ["map", "-v", "--cluster", "cluster.toml", "-s", "sleep 1000 & sleep {}", ":::"];
+    TestProcess::spawn(podman.titan_command(&env, &args).arg("0")).wait().assert_exit_code(0);
+    assert_no_leftover_processes(&podman, "c1");
 
-    // The agent outlives this connection, until the next one cancels the batch.
-    let desk = Desk::new();
-    write_cluster_file(&desk, "podman:c1");
-    let mut running = Running::start(podman.titan(&desk, &map).arg("1000"));
-    running.wait_for("task 1 started");
-    Podman::signal(&running, Signal::KILL);
-    running.wait();
-    cancel(&podman, &desk);
-    assert_no_process_is_left(&podman, "c1");
+    // Killing titan leaves the agent running until `titan cancel` reconnects and stops it.
+    let env = TestEnv::new();
+    write_cluster_file(&env, "podman:c1");
+    let mut process = TestProcess::spawn(podman.titan_command(&env, &args).arg("1000"));
+    process.wait_for_stderr("task 1 started");
+    Podman::send_signal_to_program(&process, Signal::KILL);
+    process.wait();
+    cancel_only_batch(&podman, &env);
+    assert_no_leftover_processes(&podman, "c1");
 }
 
-/// A task whose container prints a line when it is up and for each SIGTERM, and never exits.
-fn container_task() -> String {
+/// Returns a task script that runs a container. The container prints a line at startup and on each SIGTERM, and never
+/// exits.
+fn container_task_script() -> String {
     let script = "trap \"echo TERM\" TERM; echo up; while :; do sleep 1000 & wait; done";
     format!("podman run --rm --name X {} sh -c '{script}' {{}}", Podman::IMAGE)
 }
 
-/// Starts [`container_task`], and waits until its container runs.
-fn start_container_task(podman: &Podman, desk: &Desk, options: &[&str]) -> Running {
-    let mut titan = podman.titan(desk, &["map", "--kill-after", "100ms"]);
-    let running = Running::start(titan.args(options).args(["-s", &(container_task() + " >up"), ":::", "1"]));
-    wait_until(PATIENCE, "the container runs", || desk.path("up").metadata().is_ok_and(|file| file.len() > 0));
-    running
+/// Starts a batch that runs [`container_task_script`], and waits until the container is running.
+fn spawn_container_task(podman: &Podman, env: &TestEnv, extra_args: &[&str]) -> TestProcess {
+    let mut command = podman.titan_command(env, &["map", "--kill-after", "100ms"]);
+    let process =
+        TestProcess::spawn(command.args(extra_args).args(["-s", &(container_task_script() + " >up"), ":::", "1"]));
+    wait_until(WAIT_TIMEOUT, "the container is running", || {
+        env.path("up").metadata().is_ok_and(|metadata| metadata.len() > 0)
+    });
+    process
 }
 
 #[test]
-fn the_container_of_a_task_that_times_out_is_removed_before_the_retry() {
+fn timed_out_task_container_is_removed_before_retry() {
     let Some(podman) = Podman::start() else { return };
-    let desk = Desk::new();
-    let script = format!("[ $TITAN_ATTEMPT = 2 ] && exec podman ps --all --quiet; {} >up", container_task());
-    let map = ["map", "--timeout", "10s", "--retries", "1", "-s", &script, ":::", "1"];
-    let outcome = Running::start(&mut podman.titan(&desk, &map)).wait().expect(0);
-    outcome.says("timed out after 10s (attempt 1 of 2)");
-    assert_eq!(desk.text("up"), "up\nTERM\n");
-    assert_eq!(outcome.text(), "", "the retry sees a container");
+    let env = TestEnv::new();
+    // The first attempt starts a container and times out. The second attempt lists all containers.
+    let script = format!("[ $TITAN_ATTEMPT = 2 ] && exec podman ps --all --quiet; {} >up", container_task_script());
+    let args = ["map", "--timeout", "10s", "--retries", "1", "-s", &script, ":::", "1"];
+    let output = TestProcess::spawn(&mut podman.titan_command(&env, &args)).wait().assert_exit_code(0);
+    output.assert_stderr_contains("timed out after 10s (attempt 1 of 2)");
+    assert_eq!(env.read_text("up"), "up\nTERM\n");
+    assert_eq!(output.stdout_text(), "", "the container still existed during the retry");
 }
 
 #[test]
-fn the_container_of_a_task_is_removed_however_the_batch_stops() {
+fn task_container_is_removed_on_interrupt_cancel_or_kill() {
     let Some(podman) = Podman::start() else { return };
-    let desk = Desk::new();
-    let running = start_container_task(&podman, &desk, &[]);
-    Podman::signal(&running, Signal::INT);
-    running.wait().expect(130);
-    assert_eq!(podman.containers(), "", "after Ctrl-C");
+    let env = TestEnv::new();
+    let process = spawn_container_task(&podman, &env, &[]);
+    Podman::send_signal_to_program(&process, Signal::INT);
+    process.wait().assert_exit_code(130);
+    assert_eq!(podman.list_containers(), "", "after Ctrl-C");
 
-    let desk = Desk::new();
-    let running = start_container_task(&podman, &desk, &[]);
-    cancel(&podman, &desk);
-    running.wait();
-    assert_eq!(podman.containers(), "", "after titan cancel");
+    let env = TestEnv::new();
+    let process = spawn_container_task(&podman, &env, &[]);
+    cancel_only_batch(&podman, &env);
+    process.wait();
+    assert_eq!(podman.list_containers(), "", "after titan cancel");
 
-    let desk = Desk::new();
-    let running = start_container_task(&podman, &desk, &["--lease", "0"]);
-    Podman::signal(&running, Signal::KILL);
-    wait_until(PATIENCE, "the agent has removed the container", || podman.containers().is_empty());
+    let env = TestEnv::new();
+    let process = spawn_container_task(&podman, &env, &["--lease", "0"]);
+    Podman::send_signal_to_program(&process, Signal::KILL);
+    wait_until(WAIT_TIMEOUT, "the agent has removed the container", || podman.list_containers().is_empty());
 
-    let desk = Desk::new();
-    let _running = start_container_task(&podman, &desk, &[]);
-    let id = podman.podman(&["ps", "--quiet"]);
-    desk.agents().into_iter().for_each(|agent| send_signal(agent, Signal::KILL));
-    // The task runs again, in another container.
-    let is_removed = || !podman.podman(&["ps", "--all", "--quiet"]).contains(&id);
-    wait_until(PATIENCE, "the watcher has removed the container", is_removed);
+    let env = TestEnv::new();
+    let _process = spawn_container_task(&podman, &env, &[]);
+    let container_id = podman.run_podman(&["ps", "--quiet"]);
+    env.agent_pids().into_iter().for_each(|pid| send_signal(pid, Signal::KILL));
+    // The retry starts a new container, so check only for the original one.
+    let is_removed = || !podman.run_podman(&["ps", "--all", "--quiet"]).contains(&container_id);
+    wait_until(WAIT_TIMEOUT, "the watcher has removed the container", is_removed);
 }
 
 #[test]
-fn a_missing_container_is_reported_with_the_error_of_podman() {
+fn missing_container_reports_podman_error() {
     let Some(podman) = Podman::start() else { return };
-    let desk = Desk::new();
-    write_cluster_file(&desk, "podman:c1");
-    let map = ["map", "--cluster", "cluster.toml", "echo", ":::", "1"];
-    let outcome = Running::start(&mut podman.titan(&desk, &map)).wait().expect(3);
-    outcome.says("no such container").says("check that 'podman exec -i c1 sh' ").never_says("startup file");
+    let env = TestEnv::new();
+    write_cluster_file(&env, "podman:c1");
+    let args = ["map", "--cluster", "cluster.toml", "echo", ":::", "1"];
+    let output = TestProcess::spawn(&mut podman.titan_command(&env, &args)).wait().assert_exit_code(3);
+    output
+        .assert_stderr_contains("no such container")
+        .assert_stderr_contains("check that 'podman exec -i c1 sh' ")
+        .assert_stderr_excludes("startup file");
 }

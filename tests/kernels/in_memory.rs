@@ -1,25 +1,25 @@
-//! Runs a kernel without hosts, agents or disks: results and outputs stay in memory.
+//! Runs a kernel in memory, without hosts, agents or files on disk.
 
-use kernels::{Cancel, Compute, Outputs, Plan, Request, Results, SinkReport};
+use kernels::{CancelFlag, Compute, KernelPlan, OutputFactory, PlanRequest, ResultReader, SinkReport};
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::sync::{Arc, Mutex};
 
-/// Files by output and name.
-pub(crate) type Files = BTreeMap<(String, Option<String>), Vec<u8>>;
+/// File contents, keyed by output name and, for a directory output, file name.
+pub(crate) type OutputFiles = BTreeMap<(String, Option<String>), Vec<u8>>;
 
-/// Outputs that stay in memory.
+/// An [`OutputFactory`] that stores files in memory.
 #[derive(Clone, Default)]
-struct Memory(Arc<Mutex<Files>>);
+struct MemoryOutputs(Arc<Mutex<OutputFiles>>);
 
 struct MemoryFile {
     key: (String, Option<String>),
-    files: Memory,
+    outputs: MemoryOutputs,
 }
 
 impl Write for MemoryFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.files.0.lock().unwrap().get_mut(&self.key).unwrap().extend_from_slice(bytes);
+        self.outputs.0.lock().unwrap().get_mut(&self.key).unwrap().extend_from_slice(bytes);
         Ok(bytes.len())
     }
 
@@ -28,73 +28,79 @@ impl Write for MemoryFile {
     }
 }
 
-impl Outputs for Memory {
-    fn create(&mut self, output: &str, file: Option<&str>) -> io::Result<Box<dyn Write + Send>> {
-        let key = (output.to_owned(), file.map(str::to_owned));
+impl OutputFactory for MemoryOutputs {
+    fn create(&mut self, output: &str, file_name: Option<&str>) -> io::Result<Box<dyn Write + Send>> {
+        let key = (output.to_owned(), file_name.map(str::to_owned));
         assert!(self.0.lock().unwrap().insert(key.clone(), Vec::new()).is_none(), "{key:?} is created twice");
-        Ok(Box::new(MemoryFile { key, files: self.clone() }))
+        Ok(Box::new(MemoryFile { key, outputs: self.clone() }))
     }
 }
 
-/// Results of the tasks that were computed.
-struct Computed(Vec<Option<Vec<u8>>>);
+/// The result of each task, or `None` if the task has not been computed.
+struct MemoryResults(Vec<Option<Vec<u8>>>);
 
-impl Results for Computed {
+impl ResultReader for MemoryResults {
     fn read_at(&self, task: u32, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         let result = self.0[task as usize].as_ref().ok_or(io::ErrorKind::NotFound)?;
-        let from = result.get(offset as usize..).ok_or(io::ErrorKind::UnexpectedEof)?;
-        buffer.copy_from_slice(from.get(..buffer.len()).ok_or(io::ErrorKind::UnexpectedEof)?);
+        let remaining_bytes = result.get(offset as usize..).ok_or(io::ErrorKind::UnexpectedEof)?;
+        buffer.copy_from_slice(remaining_bytes.get(..buffer.len()).ok_or(io::ErrorKind::UnexpectedEof)?);
         Ok(())
     }
 }
 
-/// Makes a kernel's plan for these options and outputs.
-pub(crate) fn plan(kernel: &str, options: &[(&str, &str)], outputs: &[&str]) -> Box<dyn Plan> {
+/// Creates a kernel's plan for the given options and outputs.
+pub(crate) fn create_plan(kernel: &str, options: &[(&str, &str)], outputs: &[&str]) -> Box<dyn KernelPlan> {
     let options = options.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect();
     let outputs = outputs.iter().map(|&name| name.to_owned()).collect();
-    let request = Request { options, outputs, slots: 2 };
+    let request = PlanRequest { options, outputs, slots: 2 };
     kernels::find(kernel).unwrap().plan(&request).unwrap()
 }
 
-/// Loads the plan as a host does.
-pub(crate) fn loaded(kernel: &str, plan: &dyn Plan) -> Box<dyn Compute> {
+/// Loads the plan's parameters, as an agent does before it computes tasks.
+pub(crate) fn load_compute(kernel: &str, plan: &dyn KernelPlan) -> Box<dyn Compute> {
     kernels::find(kernel).unwrap().load(&plan.params()).unwrap()
 }
 
-/// Runs that kernel's plan, its tasks arriving in that order; those for which `is_missing` holds never have a result.
-pub(crate) fn run(
+/// Computes the tasks of a plan, and returns the output files and the sink's report.
+///
+/// `order` maps each position in the arrival order to a task. Tasks for which `is_missing` returns `true` are reported
+/// to the sink as missing.
+pub(crate) fn run_plan(
     kernel: &str,
-    plan: &dyn Plan,
+    plan: &dyn KernelPlan,
     order: impl Fn(u32) -> u32,
     is_missing: impl Fn(u32) -> bool,
-) -> (Files, SinkReport) {
-    let compute = loaded(kernel, plan);
-    let memory = Memory::default();
-    let mut results = Computed(vec![None; plan.tasks() as usize]);
-    let mut sink = plan.sink(Box::new(memory.clone())).unwrap();
-    for task in (0..plan.tasks()).map(order) {
+) -> (OutputFiles, SinkReport) {
+    let compute = load_compute(kernel, plan);
+    let outputs = MemoryOutputs::default();
+    let mut results = MemoryResults(vec![None; plan.task_count() as usize]);
+    let mut sink = plan.create_sink(Box::new(outputs.clone())).unwrap();
+    for task in (0..plan.task_count()).map(order) {
         if is_missing(task) {
-            sink.missing(task, &results).unwrap();
+            sink.on_missing(task, &results).unwrap();
             continue;
         }
-        let result = compute.compute(task, &Cancel::default()).unwrap();
+        let result = compute.compute(task, &CancelFlag::default()).unwrap();
         assert!(result.len() as u64 <= plan.result_bytes(task));
         results.0[task as usize] = Some(result);
-        sink.completed(task, &results).unwrap();
+        sink.on_completed(task, &results).unwrap();
     }
     let report = sink.finish().unwrap();
-    let files = memory.0.lock().unwrap().clone();
+    let files = outputs.0.lock().unwrap().clone();
     (files, report)
 }
 
-/// Cancels task 0 while it runs. The benchmark `latency` measures how long it takes to stop.
+/// Asserts that task 0 can be cancelled while it runs. The `latency` benchmark measures how quickly it stops.
 pub(crate) fn assert_can_be_cancelled(compute: &dyn Compute) {
-    let cancel = Cancel::default();
-    let (sender, result) = std::sync::mpsc::channel();
+    let cancel = CancelFlag::default();
+    let (sender, receiver) = std::sync::mpsc::channel();
     std::thread::scope(|scope| {
         scope.spawn(|| sender.send(compute.compute(0, &cancel)).unwrap());
-        assert!(result.recv_timeout(std::time::Duration::from_millis(20)).is_err(), "it has finished by itself");
+        assert!(
+            receiver.recv_timeout(std::time::Duration::from_millis(20)).is_err(),
+            "the task finished before it was cancelled"
+        );
         cancel.set();
-        assert_eq!(result.recv().unwrap(), Err(kernels::ComputeError::Cancelled));
+        assert_eq!(receiver.recv().unwrap(), Err(kernels::ComputeError::Cancelled));
     });
 }

@@ -1,4 +1,6 @@
-//! Tests of the kernels through their traits. They are not in the crate `kernels`, where they would be compiled with full optimization.
+//! Tests of the built-in kernels through their public traits.
+//!
+//! They live outside the `kernels` crate because that crate is always compiled with full optimization.
 
 mod in_memory;
 mod mandelbrot;

@@ -1,167 +1,177 @@
-//! The kernel from options to files, through the traits alone, with results and outputs in memory.
+//! Tests of the `mandelbrot` kernel, from options to output files, run in memory.
 
-use kernels::mandelbrot::Tiles;
+use kernels::mandelbrot::TileRenderer;
 use kernels::mandelbrot::escape::Simd;
-use kernels::mandelbrot::params::Params;
-use kernels::{Cancel, Compute, ComputeError, Plan, SinkReport};
+use kernels::mandelbrot::params::ImageParams;
+use kernels::{CancelFlag, Compute, ComputeError, KernelPlan, SinkReport};
 
-use crate::in_memory::{self, Files};
+use crate::in_memory::{self, OutputFiles};
 
-fn plan(options: &[(&str, &str)], outputs: &[&str]) -> Box<dyn Plan> {
-    in_memory::plan("mandelbrot", options, outputs)
+fn create_plan(options: &[(&str, &str)], outputs: &[&str]) -> Box<dyn KernelPlan> {
+    in_memory::create_plan("mandelbrot", options, outputs)
 }
 
-fn loaded(plan: &dyn Plan) -> Box<dyn Compute> {
-    in_memory::loaded("mandelbrot", plan)
+fn load_compute(plan: &dyn KernelPlan) -> Box<dyn Compute> {
+    in_memory::load_compute("mandelbrot", plan)
 }
 
-/// Runs the plan, its tasks arriving in that order; those for which `is_missing` holds never have a result.
-fn run(plan: &dyn Plan, order: impl Fn(u32) -> u32, is_missing: impl Fn(u32) -> bool) -> (Files, SinkReport) {
-    in_memory::run("mandelbrot", plan, order, is_missing)
+fn run_plan(
+    plan: &dyn KernelPlan,
+    order: impl Fn(u32) -> u32,
+    is_missing: impl Fn(u32) -> bool,
+) -> (OutputFiles, SinkReport) {
+    in_memory::run_plan("mandelbrot", plan, order, is_missing)
 }
 
-fn in_order(plan: &dyn Plan) -> (Files, SinkReport) {
-    run(plan, |task| task, |_| false)
+fn run_in_order(plan: &dyn KernelPlan) -> (OutputFiles, SinkReport) {
+    run_plan(plan, |task| task, |_| false)
 }
 
-fn file<'a>(files: &'a Files, output: &str) -> &'a [u8] {
+fn output_file<'a>(files: &'a OutputFiles, output: &str) -> &'a [u8] {
     &files[&(output.to_owned(), None)]
 }
 
-fn decoded(png: &[u8]) -> image::RgbImage {
+fn decode_png(png: &[u8]) -> image::RgbImage {
     image::load_from_memory_with_format(png, image::ImageFormat::Png).unwrap().into_rgb8()
 }
 
-/// The array's elements, after checking its header.
-fn counts(npy: &[u8], width: u32, height: u32) -> Vec<u32> {
+/// Checks the header of a NumPy file, and returns its escape counts.
+fn parse_counts(npy: &[u8], width: u32, height: u32) -> Vec<u32> {
     assert_eq!(npy[..8], *b"\x93NUMPY\x01\x00");
-    let header = 10 + usize::from(u16::from_le_bytes([npy[8], npy[9]]));
-    assert_eq!(header % 64, 0);
-    let text = std::str::from_utf8(&npy[10..header]).unwrap();
-    assert!(text.contains(&format!("'descr': '<u4', 'fortran_order': False, 'shape': ({height}, {width})")), "{text}");
-    npy[header..].as_chunks().0.iter().map(|bytes| u32::from_le_bytes(*bytes)).collect()
+    let data_start = 10 + usize::from(u16::from_le_bytes([npy[8], npy[9]]));
+    assert_eq!(data_start % 64, 0);
+    let header = std::str::from_utf8(&npy[10..data_start]).unwrap();
+    assert!(
+        header.contains(&format!("'descr': '<u4', 'fortran_order': False, 'shape': ({height}, {width})")),
+        "{header}"
+    );
+    npy[data_start..].as_chunks().0.iter().map(|bytes| u32::from_le_bytes(*bytes)).collect()
 }
 
-const SMALL: [(&str, &str); 2] = [("size", "150x170"), ("iterations", "200")];
+const SMALL_IMAGE_OPTIONS: [(&str, &str); 2] = [("size", "150x170"), ("iterations", "200")];
 
-fn small(tiles: &'static str, outputs: &[&str]) -> Box<dyn Plan> {
-    plan(&[SMALL[0], SMALL[1], ("tiles", tiles), ("palette", "titan")], outputs)
+fn small_plan(tiles: &'static str, outputs: &[&str]) -> Box<dyn KernelPlan> {
+    create_plan(&[SMALL_IMAGE_OPTIONS[0], SMALL_IMAGE_OPTIONS[1], ("tiles", tiles), ("palette", "titan")], outputs)
 }
 
 #[test]
-fn files_depend_neither_on_tiles_nor_on_their_order() {
+fn output_is_independent_of_tiling_and_task_order() {
     let outputs = ["output", "counts"];
-    let (expected, report) = in_order(small("1x1", &outputs).as_ref());
+    let (expected, report) = run_in_order(small_plan("1x1", &outputs).as_ref());
     for tiles in ["1x170", "150x1", "4x4", "7x11", "auto"] {
-        let plan = small(tiles, &outputs);
-        let last = plan.tasks() - 1;
-        assert!(in_order(plan.as_ref()) == (expected.clone(), report.clone()), "{tiles} in order");
-        assert!(run(plan.as_ref(), |task| last - task, |_| false).0 == expected, "{tiles} backwards");
-        let scattered = |task| if last < 12 { task } else { (u64::from(task) * 7919 % u64::from(last + 1)) as u32 };
-        assert!(run(plan.as_ref(), scattered, |_| false).0 == expected, "{tiles} scattered");
+        let plan = small_plan(tiles, &outputs);
+        let last_task = plan.task_count() - 1;
+        assert!(run_in_order(plan.as_ref()) == (expected.clone(), report.clone()), "{tiles} in order");
+        assert!(run_plan(plan.as_ref(), |task| last_task - task, |_| false).0 == expected, "{tiles} backwards");
+        let scattered_order =
+            |task| if last_task < 12 { task } else { (u64::from(task) * 7919 % u64::from(last_task + 1)) as u32 };
+        assert!(run_plan(plan.as_ref(), scattered_order, |_| false).0 == expected, "{tiles} scattered");
     }
 }
 
 #[test]
-fn a_deep_picture_depends_neither_on_tiles_nor_on_the_machine() {
-    let deep = |tiles| {
+fn deep_zoom_is_independent_of_tiling_and_machine() {
+    let render_deep_zoom = |tiles| {
         let options = [("view", "amulet"), ("size", "75x43"), ("tiles", tiles)];
-        in_order(plan(&options, &["output", "counts"]).as_ref())
+        run_in_order(create_plan(&options, &["output", "counts"]).as_ref())
     };
-    let (files, report) = deep("1x1");
+    let (files, report) = render_deep_zoom("1x1");
     assert_eq!(report.totals, [("pixels", 75 * 43), ("iterations", 8_166_078)]);
     for tiles in ["5x1", "7x11", "75x43"] {
-        assert!(deep(tiles) == (files.clone(), report.clone()), "{tiles}");
+        assert!(render_deep_zoom(tiles) == (files.clone(), report.clone()), "{tiles}");
     }
 }
 
 #[test]
-fn several_points_of_a_pixel_are_averaged_as_light() {
+fn supersampling_averages_in_linear_light() {
     let options = |size, samples| [("size", size), ("samples", samples), ("iterations", "200"), ("palette", "gray")];
-    let (fine, report) = in_order(plan(&options("120x90", "1"), &["output", "counts"]).as_ref());
-    let (files, averaged) = in_order(plan(&options("40x30", "9"), &["output", "counts"]).as_ref());
-    assert_eq!((report.totals[1], averaged.totals[0]), (averaged.totals[1], ("pixels", 40 * 30)));
-    let fine_picture = decoded(file(&fine, "output"));
-    let picture = decoded(file(&files, "output"));
-    let fine_counts = counts(file(&fine, "counts"), 120, 90);
-    let counts = counts(file(&files, "counts"), 40, 30);
-    let light = |value: u8| (f64::from(value) / 255.0).powf(2.2);
-    for (x, y, pixel) in picture.enumerate_pixels() {
-        let points = || (0..9).map(|i| (x * 3 + i % 3, y * 3 + i / 3));
-        let mean = points().map(|(x, y)| light(fine_picture.get_pixel(x, y).0[0])).sum::<f64>() / 9.0;
-        assert!((light(pixel.0[0]) - mean).abs() < 0.02, "{x},{y}");
-        let least = points().map(|(x, y)| fine_counts[(y * 120 + x) as usize]).min();
-        assert_eq!(Some(counts[(y * 40 + x) as usize]), least);
+    let (fine_files, fine_report) = run_in_order(create_plan(&options("120x90", "1"), &["output", "counts"]).as_ref());
+    let (files, averaged_report) = run_in_order(create_plan(&options("40x30", "9"), &["output", "counts"]).as_ref());
+    assert_eq!((fine_report.totals[1], averaged_report.totals[0]), (averaged_report.totals[1], ("pixels", 40 * 30)));
+    let fine_image = decode_png(output_file(&fine_files, "output"));
+    let image = decode_png(output_file(&files, "output"));
+    let fine_counts = parse_counts(output_file(&fine_files, "counts"), 120, 90);
+    let counts = parse_counts(output_file(&files, "counts"), 40, 30);
+    let to_linear = |value: u8| (f64::from(value) / 255.0).powf(2.2);
+    for (x, y, pixel) in image.enumerate_pixels() {
+        let sample_points = || (0..9).map(|i| (x * 3 + i % 3, y * 3 + i / 3));
+        let mean = sample_points().map(|(x, y)| to_linear(fine_image.get_pixel(x, y).0[0])).sum::<f64>() / 9.0;
+        assert!((to_linear(pixel.0[0]) - mean).abs() < 0.02, "{x},{y}");
+        let min_count = sample_points().map(|(x, y)| fine_counts[(y * 120 + x) as usize]).min();
+        assert_eq!(Some(counts[(y * 40 + x) as usize]), min_count);
     }
-    let tiled = [options("40x30", "9").to_vec(), vec![("tiles", "7x11")]].concat();
-    assert!(in_order(plan(&tiled, &["output", "counts"]).as_ref()).0 == files);
+    let tiled_options = [options("40x30", "9").to_vec(), vec![("tiles", "7x11")]].concat();
+    assert!(run_in_order(create_plan(&tiled_options, &["output", "counts"]).as_ref()).0 == files);
 }
 
 #[test]
-fn a_shaded_picture_does_not_depend_on_tiles() {
-    let draw = |tiles, samples| {
+fn shaded_image_is_independent_of_tiling() {
+    let render = |tiles, samples| {
         let options = [("view", "seahorse"), ("size", "31x23"), ("palette", "relief"), ("tiles", tiles)];
-        in_order(plan(&[&options[..], &[("samples", samples)]].concat(), &["output", "counts"]).as_ref())
+        run_in_order(create_plan(&[&options[..], &[("samples", samples)]].concat(), &["output", "counts"]).as_ref())
     };
     for samples in ["1", "4"] {
-        let whole = draw("1x1", samples);
-        assert!(["31x23", "1x7", "4x5"].into_iter().all(|tiles| draw(tiles, samples) == whole), "{samples} points");
+        let untiled = render("1x1", samples);
+        assert!(
+            ["31x23", "1x7", "4x5"].into_iter().all(|tiles| render(tiles, samples) == untiled),
+            "{samples} samples"
+        );
     }
 }
 
 #[test]
-fn the_limit_of_a_deep_place_is_found() {
+fn iteration_limit_is_chosen_automatically_for_deep_zoom() {
     let center = kernels::mandelbrot::views::find("amulet").unwrap().center;
     let options = |limit| [("center", center), ("width", "1e-30"), ("size", "40x30"), ("iterations", limit)];
-    let found = plan(&options("auto"), &[]).params();
-    assert_eq!(found, plan(&options("auto")[..3], &[]).params(), "it is the default there");
-    let limit = u32::from_le_bytes(found[44..48].try_into().unwrap());
+    let params = create_plan(&options("auto"), &[]).params();
+    assert_eq!(params, create_plan(&options("auto")[..3], &[]).params(), "auto should be the default at this depth");
+    let limit = u32::from_le_bytes(params[44..48].try_into().unwrap());
     assert!((3000..20_000).contains(&limit), "{limit}");
 }
 
 #[test]
-fn the_picture_has_the_colours_of_the_counts() {
-    let (files, report) = in_order(small("3x2", &["output", "counts"]).as_ref());
-    let counts = counts(file(&files, "counts"), 150, 170);
-    let picture = decoded(file(&files, "output"));
-    assert_eq!(picture.dimensions(), (150, 170));
-    for (pixel, &count) in picture.pixels().zip(&counts) {
-        let escaped = [5, 13, 23].map(|factor| (count * factor % 256) as u8);
-        assert_eq!(pixel.0, if count == 200 { [0; 3] } else { escaped });
+fn pixel_colors_match_escape_counts() {
+    let (files, report) = run_in_order(small_plan("3x2", &["output", "counts"]).as_ref());
+    let counts = parse_counts(output_file(&files, "counts"), 150, 170);
+    let image = decode_png(output_file(&files, "output"));
+    assert_eq!(image.dimensions(), (150, 170));
+    for (pixel, &count) in image.pixels().zip(&counts) {
+        let escaped_color = [5, 13, 23].map(|factor| (count * factor % 256) as u8);
+        assert_eq!(pixel.0, if count == 200 { [0; 3] } else { escaped_color });
     }
     let iterations = counts.iter().map(|&count| u64::from(count)).sum();
     assert_eq!(report.totals, [("pixels", 150 * 170), ("iterations", iterations)]);
 }
 
 #[test]
-fn tiles_have_files_of_their_own() {
-    let (files, _) = in_order(small("3x2", &["output", "tiles-dir"]).as_ref());
-    let picture = decoded(file(&files, "output"));
+fn tile_files_match_image_regions() {
+    let (files, _) = run_in_order(small_plan("3x2", &["output", "tiles-dir"]).as_ref());
+    let image = decode_png(output_file(&files, "output"));
     assert_eq!(files.len(), 7);
     for (row, column) in (0..2).flat_map(|row| (0..3).map(move |column| (row, column))) {
-        let tile = decoded(&files[&("tiles-dir".to_owned(), Some(format!("tile-{row}-{column}.png")))]);
-        let part = image::imageops::crop_imm(&picture, column * 50, row * 85, 50, 85).to_image();
-        assert!(tile == part, "row {row} column {column}");
+        let tile = decode_png(&files[&("tiles-dir".to_owned(), Some(format!("tile-{row}-{column}.png")))]);
+        let cropped = image::imageops::crop_imm(&image, column * 50, row * 85, 50, 85).to_image();
+        assert!(tile == cropped, "row {row} column {column}");
     }
 }
 
 #[test]
-fn a_missing_tile_is_striped_in_the_picture_and_marked_in_the_counts() {
-    let plan = small("3x2", &["output", "counts", "tiles-dir"]);
-    let (whole, _) = in_order(plan.as_ref());
-    let (files, report) = run(plan.as_ref(), |task| 5 - task, |task| task == 4);
+fn missing_tile_is_striped_in_image_and_marked_in_counts() {
+    let plan = small_plan("3x2", &["output", "counts", "tiles-dir"]);
+    let (complete_files, _) = run_in_order(plan.as_ref());
+    let (files, report) = run_plan(plan.as_ref(), |task| 5 - task, |task| task == 4);
     let is_missing = |x: u32, y: u32| (50..100).contains(&x) && y >= 85;
-    let whole_picture = decoded(file(&whole, "output"));
-    let picture = decoded(file(&files, "output"));
-    let whole_counts = counts(file(&whole, "counts"), 150, 170);
-    let counts = counts(file(&files, "counts"), 150, 170);
-    for (x, y, pixel) in picture.enumerate_pixels() {
-        let at = (y * 150 + x) as usize;
+    let complete_image = decode_png(output_file(&complete_files, "output"));
+    let image = decode_png(output_file(&files, "output"));
+    let complete_counts = parse_counts(output_file(&complete_files, "counts"), 150, 170);
+    let counts = parse_counts(output_file(&files, "counts"), 150, 170);
+    for (x, y, pixel) in image.enumerate_pixels() {
+        let index = (y * 150 + x) as usize;
         if is_missing(x, y) {
             assert!([[255, 0, 255], [40, 40, 40]].contains(&pixel.0));
-            assert_eq!(counts[at], u32::MAX);
+            assert_eq!(counts[index], u32::MAX);
         } else {
-            assert_eq!((pixel, counts[at]), (whole_picture.get_pixel(x, y), whole_counts[at]));
+            assert_eq!((pixel, counts[index]), (complete_image.get_pixel(x, y), complete_counts[index]));
         }
     }
     assert_eq!(report.totals[0], ("pixels", 150 * 170 - 50 * 85));
@@ -169,104 +179,112 @@ fn a_missing_tile_is_striped_in_the_picture_and_marked_in_the_counts() {
 }
 
 #[test]
-fn a_picture_without_any_tile_is_all_stripes() {
-    let (files, report) = run(small("2x2", &["output"]).as_ref(), |task| task, |_| true);
-    assert_eq!(decoded(file(&files, "output")).get_pixel(0, 0).0, [255, 0, 255]);
+fn image_is_striped_when_all_tiles_are_missing() {
+    let (files, report) = run_plan(small_plan("2x2", &["output"]).as_ref(), |task| task, |_| true);
+    assert_eq!(decode_png(output_file(&files, "output")).get_pixel(0, 0).0, [255, 0, 255]);
     assert_eq!(report.totals, [("pixels", 0), ("iterations", 0)]);
 }
 
 #[test]
-fn only_what_is_wanted_is_created() {
-    assert_eq!(in_order(small("2x2", &["counts"]).as_ref()).0.len(), 1);
-    assert_eq!(in_order(small("2x2", &[]).as_ref()).0.len(), 0);
+fn only_requested_outputs_are_created() {
+    assert_eq!(run_in_order(small_plan("2x2", &["counts"]).as_ref()).0.len(), 1);
+    assert_eq!(run_in_order(small_plan("2x2", &[]).as_ref()).0.len(), 0);
 }
 
 #[test]
-fn files_are_within_their_estimates() {
+fn output_sizes_stay_within_estimates() {
     let outputs = ["output", "counts", "tiles-dir"];
-    let plan = plan(&[SMALL[0], ("view", "titan"), ("palette", "titan"), ("tiles", "5x5")], &outputs);
-    let (files, _) = in_order(plan.as_ref());
-    for (output, most) in plan.output_bytes() {
-        let bytes: usize = files.iter().filter(|(key, _)| key.0 == output).map(|(_, file)| file.len()).sum();
-        assert!(bytes as u64 <= most, "{output}: {bytes} bytes, {most} estimated");
+    let plan =
+        create_plan(&[SMALL_IMAGE_OPTIONS[0], ("view", "titan"), ("palette", "titan"), ("tiles", "5x5")], &outputs);
+    let (files, _) = run_in_order(plan.as_ref());
+    for (output, estimated_bytes) in plan.output_bytes() {
+        let bytes: usize = files.iter().filter(|(key, _)| key.0 == output).map(|(_, contents)| contents.len()).sum();
+        assert!(bytes as u64 <= estimated_bytes, "{output}: {bytes} bytes, {estimated_bytes} estimated");
     }
 }
 
 #[test]
-fn a_task_that_would_take_hours_can_be_cancelled() {
-    // Orbits near -0.75 need billions of steps to settle.
+fn long_running_task_can_be_cancelled() {
+    // Orbits near -0.75 need billions of iterations to converge or escape.
     let options = [("center", "-0.75,0"), ("width", "1e-9"), ("iterations", "4000000000")];
-    let plan = plan(&[options[0], options[1], options[2], ("size", "60000x2"), ("tiles", "1x1")], &["output"]);
+    let plan = create_plan(&[options[0], options[1], options[2], ("size", "60000x2"), ("tiles", "1x1")], &["output"]);
     for simd in Simd::available() {
-        in_memory::assert_can_be_cancelled(&Tiles::new(Params::decode(&plan.params()).unwrap(), simd));
+        in_memory::assert_can_be_cancelled(&TileRenderer::new(ImageParams::decode(&plan.params()).unwrap(), simd));
     }
 }
 
 #[test]
-fn every_instruction_set_gives_the_same_bytes() {
+fn all_instruction_sets_produce_identical_bytes() {
     for (view, palette) in [("titan", "ultra"), ("full", "twilight"), ("spiral", "titan"), ("amulet", "ultra")] {
         let options = [("view", view), ("palette", palette), ("size", "97x61"), ("tiles", "1x1")];
-        let params = Params::decode(&plan(&options, &["output", "counts"]).params()).unwrap();
-        let bytes = |simd| Tiles::new(params.clone(), simd).compute(0, &Cancel::default()).unwrap();
-        let portable = bytes(Simd::Portable);
-        assert!(Simd::available().all(|simd| bytes(simd) == portable), "{view} {palette}");
+        let params = ImageParams::decode(&create_plan(&options, &["output", "counts"]).params()).unwrap();
+        let render_tile = |simd| TileRenderer::new(params.clone(), simd).compute(0, &CancelFlag::default()).unwrap();
+        let portable_bytes = render_tile(Simd::Portable);
+        assert!(Simd::available().all(|simd| render_tile(simd) == portable_bytes), "{view} {palette}");
     }
 }
 
 #[test]
-fn tasks_outside_the_plan_and_foreign_parameters_are_refused() {
-    let plan = small("2x2", &["output"]);
+fn rejects_unknown_task_and_malformed_params() {
+    let plan = small_plan("2x2", &["output"]);
     assert_eq!(
-        loaded(plan.as_ref()).compute(4, &Cancel::default()),
-        Err(ComputeError::NoSuchTask { task: 4, tasks: 4 })
+        load_compute(plan.as_ref()).compute(4, &CancelFlag::default()),
+        Err(ComputeError::NoSuchTask { task: 4, task_count: 4 })
     );
-    let refused = kernels::find("mandelbrot").unwrap().load(b"something else");
-    assert!(matches!(refused.err(), Some(ComputeError::BadParams { .. })));
+    let result = kernels::find("mandelbrot").unwrap().load(b"something else");
+    assert!(matches!(result.err(), Some(ComputeError::BadParams { .. })));
 }
 
 #[test]
-fn results_fit_the_memory_that_is_asked_for() {
-    let plan = small("7x3", &["output", "counts"]);
-    assert!((0..plan.tasks()).all(|task| plan.result_bytes(task) < plan.task_memory_bytes()));
+fn results_fit_in_requested_task_memory() {
+    let plan = small_plan("7x3", &["output", "counts"]);
+    assert!((0..plan.task_count()).all(|task| plan.result_bytes(task) < plan.task_memory_bytes()));
 }
 
 #[test]
-fn an_orbit_from_planning_gives_the_same_result() {
+fn precomputed_orbit_does_not_change_result() {
     let center = kernels::mandelbrot::views::find("amulet").unwrap().center;
-    let other = plan(&[("center", center), ("width", "1e-20"), ("size", "40x30")], &[]).precomputed().unwrap();
-    for (kernel, width) in [("mandelbrot", "width"), ("zoom", "to")] {
-        let options = [("center", center), (width, "1e-30"), ("size", "40x30"), ("seconds", "1")];
-        let plan = in_memory::plan(kernel, &options, &["output"]);
-        let result = |precomputed: &[u8]| {
-            let compute = in_memory::loaded(kernel, plan.as_ref());
+    let other_orbit =
+        create_plan(&[("center", center), ("width", "1e-20"), ("size", "40x30")], &[]).precomputed_data().unwrap();
+    for (kernel, width_option) in [("mandelbrot", "width"), ("zoom", "to")] {
+        let options = [("center", center), (width_option, "1e-30"), ("size", "40x30"), ("seconds", "1")];
+        let plan = in_memory::create_plan(kernel, &options, &["output"]);
+        let compute_last_task = |precomputed: &[u8]| {
+            let compute = in_memory::load_compute(kernel, plan.as_ref());
             compute.preload(precomputed);
-            compute.compute(plan.tasks() - 1, &Cancel::default()).unwrap()
+            compute.compute(plan.task_count() - 1, &CancelFlag::default()).unwrap()
         };
-        assert_eq!([result(&plan.precomputed().unwrap()), result(&other)], [result(&[]), result(b"nonsense")]);
+        assert_eq!(
+            [compute_last_task(&plan.precomputed_data().unwrap()), compute_last_task(&other_orbit)],
+            [compute_last_task(&[]), compute_last_task(b"nonsense")]
+        );
     }
 }
 
 #[test]
-fn a_quarter_turn_rotates_the_pixels() {
+fn rotation_by_90_degrees_matches_rotated_image() {
     for view in ["seahorse", "amulet"] {
-        let draw = |angle| {
+        let render = |angle| {
             let options = [("view", view), ("size", "40x40"), ("rotate", angle), ("from-count", "0")];
-            decoded(file(&in_order(plan(&options, &["output"]).as_ref()).0, "output"))
+            decode_png(output_file(&run_in_order(create_plan(&options, &["output"]).as_ref()).0, "output"))
         };
-        assert!(draw("90") == image::imageops::rotate270(&draw("0")), "{view}");
+        assert!(render("90") == image::imageops::rotate270(&render("0")), "{view}");
     }
 }
 
 #[test]
-fn density_and_offset_move_along_the_gradient() {
-    let draw = |colors: &[(&str, &str)]| {
-        let options = [&[("view", "seahorse"), ("size", "40x30")], colors].concat();
-        decoded(file(&in_order(plan(&options, &["output"]).as_ref()).0, "output"))
+fn color_density_and_offset_scale_and_shift_gradient() {
+    let render = |color_options: &[(&str, &str)]| {
+        let options = [&[("view", "seahorse"), ("size", "40x30")], color_options].concat();
+        decode_png(output_file(&run_in_order(create_plan(&options, &["output"]).as_ref()).0, "output"))
     };
-    let kfp =
+    let kfp_palette =
         |divisor, offset| format!("IterDiv: {divisor}\nColorOffset: {offset}\nColors: 0,0,0,255,128,0,255,255,255,\n");
-    assert!(draw(&[("color-offset", "1")]) == draw(&[]) && draw(&[("color-offset", "0.5")]) != draw(&[]));
-    assert!(draw(&[("color-density", "2")]) != draw(&[]));
-    let adjusted = draw(&[("palette", &kfp(1, 0)), ("color-density", "0.25"), ("color-offset", "0.5")]);
-    assert!(adjusted == draw(&[("palette", &kfp(4, 512))]) && adjusted != draw(&[("palette", &kfp(1, 512))]));
+    assert!(render(&[("color-offset", "1")]) == render(&[]) && render(&[("color-offset", "0.5")]) != render(&[]));
+    assert!(render(&[("color-density", "2")]) != render(&[]));
+    let adjusted_image = render(&[("palette", &kfp_palette(1, 0)), ("color-density", "0.25"), ("color-offset", "0.5")]);
+    assert!(
+        adjusted_image == render(&[("palette", &kfp_palette(4, 512))])
+            && adjusted_image != render(&[("palette", &kfp_palette(1, 512))])
+    );
 }

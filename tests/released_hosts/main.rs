@@ -1,4 +1,5 @@
-//! Batches that a real build of an earlier release has detached, and that this build takes over as their client.
+//! Compatibility tests in which a real executable of an earlier release detaches a batch, and the current build acts as
+//! its client.
 
 mod release_0_2;
 mod release_0_3;
@@ -7,57 +8,60 @@ use std::fs;
 use std::path::PathBuf;
 
 use rustix::process::Signal;
-use titan_tests::test_env::hosts::{
-    THREE_HOSTS, assert_each_ran_once, attach, leader, task_script, wait_for_counts, wait_for_starts, wait_for_status,
-    write_cluster,
+use titan_tests::test_env::process::send_signal;
+use titan_tests::test_env::shell_hosts::{
+    THREE_HOSTS, assert_each_ran_once, blocking_task_script, spawn_viewer, wait_for_leader, wait_for_started_tasks,
+    wait_for_status, wait_for_task_counts, write_shell_cluster,
 };
-use titan_tests::test_env::running::send_signal;
-use titan_tests::test_env::{Desk, PATIENCE, Running};
+use titan_tests::test_env::{TestEnv, TestProcess, WAIT_TIMEOUT};
 use titan_tests::testbed::wait_until;
 
-/// Names the directory with the executables `titan-VERSION`.
-const VARIABLE: &str = "TITAN_TEST_RELEASES";
+/// Environment variable with the directory that contains the `titan-VERSION` executables.
+const RELEASES_DIR_ENV_VAR: &str = "TITAN_TEST_RELEASES";
 const RELEASES: [&str; 2] = [release_0_2::VERSION, release_0_3::VERSION];
-const TASKS: usize = 5;
-const OUTPUT: &str = "1\n2\n3\n4\n5\n";
+const TASK_COUNT: usize = 5;
+const EXPECTED_STDOUT: &str = "1\n2\n3\n4\n5\n";
 
 /// Returns the path of a release's executable, quoted for the shell.
 #[track_caller]
-fn released(version: &str) -> String {
-    let directory = std::env::var(VARIABLE).unwrap_or_else(|_| panic!("{VARIABLE} is not set; run: .ci/full released"));
+fn release_executable(version: &str) -> String {
+    let directory = std::env::var(RELEASES_DIR_ENV_VAR)
+        .unwrap_or_else(|_| panic!("{RELEASES_DIR_ENV_VAR} is not set; run: .ci/full released"));
     format!("'{directory}/titan-{version}'")
 }
 
-/// Runs a release, and returns the batch ID that it prints.
+/// Runs a release's executable, and returns the batch ID that it prints.
 #[track_caller]
-fn run_released(desk: &Desk, version: &str, arguments: &str) -> String {
-    desk.sh(&format!("{} {arguments}", released(version))).expect(0).text().trim().to_owned()
+fn run_release(env: &TestEnv, version: &str, args: &str) -> String {
+    env.run_sh(&format!("{} {args}", release_executable(version))).assert_exit_code(0).stdout_text().trim().to_owned()
 }
 
-/// Detaches a batch of which two tasks complete and three block. Each task also writes a file.
-fn detach(desk: &Desk, version: &str) -> String {
-    write_cluster(desk, &THREE_HOSTS, 1);
-    let script = format!("{}; echo file {{}} >{{}}.txt", task_script(desk, 2));
+/// Starts a detached batch with the given release, and returns the batch ID. Two tasks complete and three block. Each
+/// task also writes an output file.
+fn start_detached_batch(env: &TestEnv, version: &str) -> String {
+    write_shell_cluster(env, &THREE_HOSTS, 1);
+    let script = format!("{}; echo file {{}} >{{}}.txt", blocking_task_script(env, 2));
     let options = "--detach --managers 3 --cluster c.toml -k -o {}.txt";
-    let batch = run_released(desk, version, &format!("map {options} -s '{script}' ::: 1 2 3 4 5"));
-    // This may upload the current program, which on a busy machine takes longer than `titan status` waits.
-    desk.run(&format!("export {batch}")).expect(0);
-    wait_for_counts(desk, 2, 3);
-    batch
+    let batch_id = run_release(env, version, &format!("map {options} -s '{script}' ::: 1 2 3 4 5"));
+    // The first query may upload the current executable. On a busy machine that exceeds the timeout of `titan status`,
+    // so use `titan export` first.
+    env.run_titan(&format!("export {batch_id}")).assert_exit_code(0);
+    wait_for_task_counts(env, 2, 3);
+    batch_id
 }
 
-fn daemon_directories(desk: &Desk) -> Vec<PathBuf> {
-    let is_daemon = |path: &PathBuf| {
+fn daemon_dirs(env: &TestEnv) -> Vec<PathBuf> {
+    let is_daemon_dir = |path: &PathBuf| {
         path.parent().is_some_and(|parent| parent.ends_with("titan/deputies") || parent.ends_with("titan/daemons"))
     };
-    desk.home_files().into_iter().filter(is_daemon).collect()
+    env.home_files().into_iter().filter(is_daemon_dir).collect()
 }
 
-/// Kills all processes, as a reboot of all hosts would.
-fn reboot(desk: &Desk) {
-    wait_until(PATIENCE, "all processes are gone", || {
-        let processes = desk.processes();
-        // Stopped first, so that none of them sees another one die.
+/// Kills all processes in the test environment, as a reboot of all hosts would.
+fn simulate_reboot(env: &TestEnv) {
+    wait_until(WAIT_TIMEOUT, "all processes are gone", || {
+        let processes = env.processes();
+        // Suspend all processes first, so that none can react to the death of another.
         for signal in [Signal::STOP, Signal::KILL] {
             processes.iter().for_each(|(pid, _)| send_signal(*pid, signal));
         }
@@ -66,114 +70,119 @@ fn reboot(desk: &Desk) {
 }
 
 #[track_caller]
-fn assert_nothing_is_left(desk: &Desk) {
-    desk.wait_until_tidy();
-    assert_eq!(daemon_directories(desk), Vec::<PathBuf>::new());
+fn assert_cleaned_up(env: &TestEnv) {
+    env.wait_for_cleanup();
+    assert_eq!(daemon_dirs(env), Vec::<PathBuf>::new());
 }
 
 #[track_caller]
-fn assert_has_all_files(desk: &Desk) {
-    (1..=TASKS).for_each(|task| assert_eq!(desk.text(&format!("{task}.txt")), format!("file {task}\n")));
+fn assert_outputs_downloaded(env: &TestEnv) {
+    (1..=TASK_COUNT).for_each(|task| assert_eq!(env.read_text(&format!("{task}.txt")), format!("file {task}\n")));
 }
 
 #[test]
-fn a_batch_is_watched_and_then_downloaded_with_all_results() {
+fn batch_can_be_inspected_attached_and_downloaded() {
     for version in RELEASES {
-        let desk = Desk::new();
-        let batch = detach(&desk, version);
-        assert_eq!(daemon_directories(&desk).len(), THREE_HOSTS.len());
-        assert!(desk.run(&format!("logs {batch} 2")).expect(0).text().contains('2'));
-        let rows = desk.run(&format!("export --json {batch}")).expect(0).json();
+        let env = TestEnv::new();
+        let batch_id = start_detached_batch(&env, version);
+        assert_eq!(daemon_dirs(&env).len(), THREE_HOSTS.len());
+        assert!(env.run_titan(&format!("logs {batch_id} 2")).assert_exit_code(0).stdout_text().contains('2'));
+        let rows = env.run_titan(&format!("export --json {batch_id}")).assert_exit_code(0).json_lines();
         assert_eq!(rows.iter().filter(|row| row["state"] == "COMPLETED").count(), 2);
-        desk.run(&format!("report {batch} -o report.html")).expect(0);
-        let viewer = attach(&desk);
-        desk.unblock();
-        assert_each_ran_once(&desk, TASKS, &viewer.wait().expect(0).text());
-        assert_has_all_files(&desk);
-        assert_nothing_is_left(&desk);
+        env.run_titan(&format!("report {batch_id} -o report.html")).assert_exit_code(0);
+        let viewer = spawn_viewer(&env);
+        env.unblock_tasks();
+        assert_each_ran_once(&env, TASK_COUNT, &viewer.wait().assert_exit_code(0).stdout_text());
+        assert_outputs_downloaded(&env);
+        assert_cleaned_up(&env);
     }
 }
 
 #[test]
-fn a_batch_is_cancelled_while_a_viewer_is_attached() {
+fn cancel_works_while_viewer_is_attached() {
     for version in RELEASES {
-        let desk = Desk::new();
-        let batch = detach(&desk, version);
-        let viewer = attach(&desk);
-        desk.run(&format!("cancel {batch}")).expect(0);
-        assert_eq!(viewer.wait().expect(1).text(), "1\n2\n");
-        assert_nothing_is_left(&desk);
+        let env = TestEnv::new();
+        let batch_id = start_detached_batch(&env, version);
+        let viewer = spawn_viewer(&env);
+        env.run_titan(&format!("cancel {batch_id}")).assert_exit_code(0);
+        assert_eq!(viewer.wait().assert_exit_code(1).stdout_text(), "1\n2\n");
+        assert_cleaned_up(&env);
     }
 }
 
 #[test]
-fn daemons_restart_after_a_reboot() {
+fn daemons_restart_after_reboot() {
     for version in RELEASES {
-        let desk = Desk::new();
-        let batch = detach(&desk, version);
-        reboot(&desk);
-        desk.run("clean --cluster c.toml");
-        desk.unblock();
-        assert_eq!(desk.run(&format!("attach {batch}")).expect(0).text(), OUTPUT);
-        assert_has_all_files(&desk);
-        assert_nothing_is_left(&desk);
+        let env = TestEnv::new();
+        let batch_id = start_detached_batch(&env, version);
+        simulate_reboot(&env);
+        env.run_titan("clean --cluster c.toml");
+        env.unblock_tasks();
+        assert_eq!(env.run_titan(&format!("attach {batch_id}")).assert_exit_code(0).stdout_text(), EXPECTED_STDOUT);
+        assert_outputs_downloaded(&env);
+        assert_cleaned_up(&env);
     }
 }
 
 #[test]
-fn another_machine_downloads_a_batch_from_a_follower() {
+fn another_machine_can_download_batch_from_follower() {
     for version in RELEASES {
-        let desk = Desk::new();
-        let batch = detach(&desk, version);
-        let leader = leader(&desk);
+        let env = TestEnv::new();
+        let batch_id = start_detached_batch(&env, version);
+        let leader = wait_for_leader(&env);
         let follower = THREE_HOSTS.into_iter().find(|host| *host != leader).unwrap();
-        let other = Desk::new();
-        let variables = format!("'HOME={0}', 'XDG_STATE_HOME={0}/hosts/{follower}'", desk.home().display());
-        other.write("c.toml", format!("[[host]]\nname = 'remote'\ncommand = ['env', {variables}, 'sh']\n"));
-        let viewer =
-            Running::start(other.titan(&format!("attach {batch} --hosts remote")).env("TITAN_CLUSTER", "c.toml"));
-        wait_for_status(&other, "two tasks are completed", |status| status["tasks"]["completed"] == 2);
-        desk.unblock();
-        assert_eq!(viewer.wait().expect(0).text(), OUTPUT);
-        assert_eq!(desk.run("attach").expect(0).text(), OUTPUT);
-        assert_nothing_is_left(&desk);
+        let other_env = TestEnv::new();
+        let env_assignments = format!("'HOME={0}', 'XDG_STATE_HOME={0}/hosts/{follower}'", env.home().display());
+        other_env.write("c.toml", format!("[[host]]\nname = 'remote'\ncommand = ['env', {env_assignments}, 'sh']\n"));
+        let viewer = TestProcess::spawn(
+            other_env.titan_command(&format!("attach {batch_id} --hosts remote")).env("TITAN_CLUSTER", "c.toml"),
+        );
+        wait_for_status(&other_env, "two tasks are completed", |status| status["tasks"]["completed"] == 2);
+        env.unblock_tasks();
+        assert_eq!(viewer.wait().assert_exit_code(0).stdout_text(), EXPECTED_STDOUT);
+        assert_eq!(env.run_titan("attach").assert_exit_code(0).stdout_text(), EXPECTED_STDOUT);
+        assert_cleaned_up(&env);
     }
 }
 
 #[test]
-fn a_service_is_updated_with_its_input_files() {
+fn service_update_uploads_new_input_files() {
     for version in RELEASES {
-        let desk = Desk::new();
-        write_cluster(&desk, &THREE_HOSTS, 1);
-        let started = desk.path("started");
+        let env = TestEnv::new();
+        write_shell_cluster(&env, &THREE_HOSTS, 1);
+        let version_marker_path = env.path("started");
         let write_version = |name: &str| {
-            desk.write(name, name);
-            let command = format!("cat {name} >{}; exec sleep 1000", started.display());
-            desk.write("web.toml", format!("[[service]]\nname = 'web'\ninputs = ['{name}']\nshell = '{command}'\n"));
+            env.write(name, name);
+            let command = format!("cat {name} >{}; exec sleep 1000", version_marker_path.display());
+            env.write("web.toml", format!("[[service]]\nname = 'web'\ninputs = ['{name}']\nshell = '{command}'\n"));
         };
         let wait_for_version = |name: &str| {
-            wait_until(PATIENCE, name, || fs::read_to_string(&started).is_ok_and(|text| text == name));
+            wait_until(WAIT_TIMEOUT, name, || fs::read_to_string(&version_marker_path).is_ok_and(|text| text == name));
         };
         write_version("old");
-        let batch = run_released(&desk, version, "batch --detach --managers 3 --cluster c.toml web.toml");
+        let batch_id = run_release(&env, version, "batch --detach --managers 3 --cluster c.toml web.toml");
         wait_for_version("old");
         write_version("new");
-        assert_eq!(desk.run("batch --detach --cluster c.toml web.toml").expect(0).text().trim(), batch);
+        assert_eq!(
+            env.run_titan("batch --detach --cluster c.toml web.toml").assert_exit_code(0).stdout_text().trim(),
+            batch_id
+        );
         wait_for_version("new");
-        desk.run(&format!("cancel {batch}")).expect(0);
-        desk.run(&format!("attach {batch}")).expect(1);
-        assert_nothing_is_left(&desk);
+        env.run_titan(&format!("cancel {batch_id}")).assert_exit_code(0);
+        env.run_titan(&format!("attach {batch_id}")).assert_exit_code(1);
+        assert_cleaned_up(&env);
     }
 }
 
 #[test]
-fn a_batch_in_a_local_background_process_is_cancelled() {
+fn locally_detached_batch_can_be_cancelled() {
     for version in RELEASES {
-        let desk = Desk::new();
-        let batch = run_released(&desk, version, &format!("map --detach -s '{}' ::: 1", task_script(&desk, 0)));
-        wait_for_starts(&desk, 1);
-        desk.run(&format!("cancel {batch}")).expect(0);
-        assert_eq!(desk.run("status --json").one_object()["state"], "CANCELLED");
-        assert_nothing_is_left(&desk);
+        let env = TestEnv::new();
+        let batch_id =
+            run_release(&env, version, &format!("map --detach -s '{}' ::: 1", blocking_task_script(&env, 0)));
+        wait_for_started_tasks(&env, 1);
+        env.run_titan(&format!("cancel {batch_id}")).assert_exit_code(0);
+        assert_eq!(env.run_titan("status --json").single_json_object()["state"], "CANCELLED");
+        assert_cleaned_up(&env);
     }
 }

@@ -1,48 +1,49 @@
-//! The limits of the host daemons of Titan 0.2.0, which only that release can run.
+//! Tests of the limitations of batches detached by Titan 0.2.0, whose host daemons can be run only by that release.
 
 use std::fs;
 
 use titan_tests::program;
-use titan_tests::test_env::Desk;
-use titan_tests::test_env::hosts::{THREE_HOSTS, assert_each_ran_once, attach};
+use titan_tests::test_env::TestEnv;
+use titan_tests::test_env::shell_hosts::{THREE_HOSTS, assert_each_ran_once, spawn_viewer};
 
-use super::{TASKS, assert_nothing_is_left, daemon_directories, detach, reboot};
+use super::{TASK_COUNT, assert_cleaned_up, daemon_dirs, simulate_reboot, start_detached_batch};
 
 pub(super) const VERSION: &str = "0.2.0";
 
 #[test]
-fn control_commands_are_refused_and_the_batch_completes() {
-    let desk = Desk::new();
-    let batch = detach(&desk, VERSION);
+fn control_commands_are_rejected_and_batch_completes() {
+    let env = TestEnv::new();
+    let batch_id = start_detached_batch(&env, VERSION);
     let host = THREE_HOSTS[0];
     for command in [
-        format!("pause {batch}"),
-        format!("cancel {batch} 3"),
-        format!("add {batch} 6"),
-        format!("host drain {batch} {host}"),
+        format!("pause {batch_id}"),
+        format!("cancel {batch_id} 3"),
+        format!("add {batch_id} 6"),
+        format!("host drain {batch_id} {host}"),
     ] {
-        desk.run(&command).expect(2).says("it was detached by Titan 0.2.0");
+        env.run_titan(&command).assert_exit_code(2).assert_stderr_contains("it was detached by Titan 0.2.0");
     }
-    let viewer = attach(&desk);
-    desk.unblock();
-    assert_each_ran_once(&desk, TASKS, &viewer.wait().expect(0).text());
-    assert_nothing_is_left(&desk);
+    let viewer = spawn_viewer(&env);
+    env.unblock_tasks();
+    assert_each_ran_once(&env, TASK_COUNT, &viewer.wait().assert_exit_code(0).stdout_text());
+    assert_cleaned_up(&env);
 }
 
 #[test]
-fn status_names_the_remedy_if_the_old_executable_is_gone() {
-    let desk = Desk::new();
-    detach(&desk, VERSION);
-    reboot(&desk);
-    let agents = fs::read_dir(desk.home().join(".cache/titan")).unwrap().flatten();
-    let agents = agents.filter(|entry| entry.file_name().to_string_lossy().starts_with("agent-"));
-    let current_bytes = [program::titan(), &program::agent()].map(|path| path.metadata().unwrap().len());
-    for old in agents.filter(|agent| !current_bytes.contains(&agent.metadata().unwrap().len())) {
-        fs::remove_file(old.path()).unwrap();
+fn status_reports_missing_old_executable() {
+    let env = TestEnv::new();
+    start_detached_batch(&env, VERSION);
+    simulate_reboot(&env);
+    let cache_entries = fs::read_dir(env.home().join(".cache/titan")).unwrap().flatten();
+    let agents = cache_entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("agent-"));
+    let current_build_sizes =
+        [program::titan_path(), &program::agent_path()].map(|path| path.metadata().unwrap().len());
+    for old_agent in agents.filter(|agent| !current_build_sizes.contains(&agent.metadata().unwrap().len())) {
+        fs::remove_file(old_agent.path()).unwrap();
     }
-    let status = desk.run("status --json").one_object();
+    let status = env.run_titan("status --json").single_json_object();
     assert!(status.to_string().contains("no longer in the host's agent cache"), "{status}");
     assert_eq!(status["tasks"]["completed"], 2);
-    daemon_directories(&desk).iter().for_each(|directory| fs::remove_dir_all(directory).unwrap());
-    assert!(desk.run("status").text().contains("no longer exists on its hosts"));
+    daemon_dirs(&env).iter().for_each(|directory| fs::remove_dir_all(directory).unwrap());
+    assert!(env.run_titan("status").stdout_text().contains("no longer exists on its hosts"));
 }

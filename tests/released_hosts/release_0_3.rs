@@ -1,77 +1,87 @@
-//! The host daemons of Titan 0.3.0, which have this build's protocol and files.
+//! Tests with Titan 0.3.0, whose host daemons use the same protocol and file formats as the current build.
 
 use rustix::process::Signal;
-use titan_tests::test_env::Desk;
-use titan_tests::test_env::batches::{kill, start, stdout};
-use titan_tests::test_env::hosts::{
-    THREE_HOSTS, assert_each_ran_once, attach, daemon_pids, kill_leader, leader, task_script, wait_for_counts,
-    wait_for_starts, wait_for_status, write_cluster,
+use titan_tests::test_env::TestEnv;
+use titan_tests::test_env::batches::{kill_titan, read_stdout, spawn_titan};
+use titan_tests::test_env::process::send_signal;
+use titan_tests::test_env::shell_hosts::{
+    THREE_HOSTS, assert_each_ran_once, blocking_task_script, daemon_pids, kill_leader, spawn_viewer, wait_for_leader,
+    wait_for_started_tasks, wait_for_status, wait_for_task_counts, write_shell_cluster,
 };
-use titan_tests::test_env::running::send_signal;
 
-use super::{TASKS, assert_has_all_files, assert_nothing_is_left, detach, released};
+use super::{TASK_COUNT, assert_cleaned_up, assert_outputs_downloaded, release_executable, start_detached_batch};
 
 pub(super) const VERSION: &str = "0.3.0";
 
 #[test]
-fn control_commands_take_effect_and_survive_a_failover() {
-    let desk = Desk::new();
-    let batch = detach(&desk, VERSION);
-    for command in [format!("pause {batch}"), format!("add {batch} 6")] {
-        desk.run(&command).expect(0);
+fn control_commands_apply_and_survive_failover() {
+    let env = TestEnv::new();
+    let batch_id = start_detached_batch(&env, VERSION);
+    for command in [format!("pause {batch_id}"), format!("add {batch_id} 6")] {
+        env.run_titan(&command).assert_exit_code(0);
     }
-    kill_leader(&desk);
-    desk.run(&format!("unpause {batch}")).expect(0);
-    let viewer = attach(&desk);
-    desk.unblock();
-    assert_each_ran_once(&desk, TASKS + 1, &viewer.wait().expect(0).text());
-    assert_nothing_is_left(&desk);
+    kill_leader(&env);
+    env.run_titan(&format!("unpause {batch_id}")).assert_exit_code(0);
+    let viewer = spawn_viewer(&env);
+    env.unblock_tasks();
+    assert_each_ran_once(&env, TASK_COUNT + 1, &viewer.wait().assert_exit_code(0).stdout_text());
+    assert_cleaned_up(&env);
 }
 
 #[test]
-fn a_batch_completes_when_one_daemon_restarts_as_this_build() {
-    let desk = Desk::new();
-    let batch = detach(&desk, VERSION);
-    let leader = leader(&desk);
+fn batch_completes_when_one_daemon_restarts_as_current_build() {
+    let env = TestEnv::new();
+    let batch_id = start_detached_batch(&env, VERSION);
+    let leader = wait_for_leader(&env);
     let follower = THREE_HOSTS.into_iter().find(|host| *host != leader).unwrap();
-    let killed = [daemon_pids(&desk, follower, "supervise"), daemon_pids(&desk, follower, "serve")].concat();
-    killed.iter().for_each(|pid| send_signal(*pid, Signal::KILL));
-    wait_for_status(&desk, "the daemon has restarted", |_| {
-        daemon_pids(&desk, follower, "serve").iter().any(|pid| !killed.contains(pid))
+    let killed_pids = [daemon_pids(&env, follower, "supervise"), daemon_pids(&env, follower, "serve")].concat();
+    killed_pids.iter().for_each(|pid| send_signal(*pid, Signal::KILL));
+    wait_for_status(&env, "the daemon has restarted", |_| {
+        daemon_pids(&env, follower, "serve").iter().any(|pid| !killed_pids.contains(pid))
     });
-    kill_leader(&desk);
-    desk.unblock();
-    assert_each_ran_once(&desk, TASKS, &desk.run(&format!("attach {batch}")).expect(0).text());
-    assert_has_all_files(&desk);
-    assert_nothing_is_left(&desk);
+    kill_leader(&env);
+    env.unblock_tasks();
+    assert_each_ran_once(
+        &env,
+        TASK_COUNT,
+        &env.run_titan(&format!("attach {batch_id}")).assert_exit_code(0).stdout_text(),
+    );
+    assert_outputs_downloaded(&env);
+    assert_cleaned_up(&env);
 }
 
 #[test]
-fn detaching_a_batch_that_the_release_runs_interrupts_no_command() {
-    let desk = Desk::new();
-    write_cluster(&desk, &THREE_HOSTS, 1);
-    let script = task_script(&desk, 0);
-    let running = start(&desk, &format!("{} map --cluster c.toml -k -s '{script}' ::: 1 2 3 4 5", released(VERSION)));
-    wait_for_starts(&desk, 3);
-    desk.run("detach").expect(0);
-    running.wait().expect(1);
-    wait_for_counts(&desk, 0, 3);
-    desk.unblock();
-    assert_each_ran_once(&desk, TASKS, &desk.run("attach").expect(0).text());
+fn detaching_foreground_batch_interrupts_no_tasks() {
+    let env = TestEnv::new();
+    write_shell_cluster(&env, &THREE_HOSTS, 1);
+    let script = blocking_task_script(&env, 0);
+    let titan = spawn_titan(
+        &env,
+        &format!("{} map --cluster c.toml -k -s '{script}' ::: 1 2 3 4 5", release_executable(VERSION)),
+    );
+    wait_for_started_tasks(&env, 3);
+    env.run_titan("detach").assert_exit_code(0);
+    titan.wait().assert_exit_code(1);
+    wait_for_task_counts(&env, 0, 3);
+    env.unblock_tasks();
+    assert_each_ran_once(&env, TASK_COUNT, &env.run_titan("attach").assert_exit_code(0).stdout_text());
 }
 
 #[test]
-fn a_suspended_process_of_the_release_never_gets_the_request_of_a_killed_client() {
-    let desk = Desk::new();
-    let mut running = start(&desk, &format!("{} map -k -s '{}' ::: 1", released(VERSION), task_script(&desk, 0)));
-    wait_for_starts(&desk, 1);
-    running.signal(Signal::STOP);
-    let mut client = start(&desk, "$titan add map 9");
-    client.wait_for("no response from");
-    kill(client);
-    running.signal(Signal::CONT);
-    desk.run("add map 2").expect(0);
-    desk.unblock();
-    running.wait().expect(0);
-    assert_eq!(stdout(&desk), "1\n2\n");
+fn suspended_batch_never_receives_request_of_killed_client() {
+    let env = TestEnv::new();
+    let mut titan = spawn_titan(
+        &env,
+        &format!("{} map -k -s '{}' ::: 1", release_executable(VERSION), blocking_task_script(&env, 0)),
+    );
+    wait_for_started_tasks(&env, 1);
+    titan.send_signal(Signal::STOP);
+    let mut client = spawn_titan(&env, "$titan add map 9");
+    client.wait_for_stderr("no response from");
+    kill_titan(client);
+    titan.send_signal(Signal::CONT);
+    env.run_titan("add map 2").assert_exit_code(0);
+    env.unblock_tasks();
+    titan.wait().assert_exit_code(0);
+    assert_eq!(read_stdout(&env), "1\n2\n");
 }

@@ -1,41 +1,46 @@
-//! Decides which manager an agent listens to. Managers differ by their epoch, conversations with one manager by their session.
+//! Decides whether the agent accepts a manager that connects to it.
 //!
-//! A lower epoch is refused. Any other new session that adopts nothing makes the agent stop all its tasks.
+//! A manager with a lower epoch than the current one is rejected. Any other new session either adopts the running
+//! attempts or makes the agent stop all its tasks.
 
 use titan_proto::id::{Epoch, SessionId};
 
-/// One conversation with one manager.
+/// Identifies a session between the agent and a manager. A session can span several connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Conversation {
-    /// Name of the conversation.
-    pub session: SessionId,
-    /// Epoch of the manager: a later manager of the batch has a higher one.
+pub struct ManagerSession {
+    /// The session's ID.
+    pub id: SessionId,
+    /// The manager's epoch. Each successive manager of a batch has a higher epoch.
     pub epoch: Epoch,
 }
 
-/// Answer to a manager's hello.
+/// How the agent responds to a manager's hello.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Admission {
-    /// The first conversation begins.
-    Begins,
-    /// The current conversation goes on over another connection.
-    GoesOn,
-    /// The batch's next manager takes over, and running attempts may go on for it. It may ask again if it hasn't heard what there is.
-    TakesOver,
-    /// The manager has an earlier epoch and is refused.
-    IsOver,
-    /// The manager wants nothing of the current conversation and its work: the agent ends.
-    Ends,
+pub enum AdmissionDecision {
+    /// Start the agent's first session.
+    NewSession,
+    /// Resume the current session on the new connection.
+    Resume,
+    /// Start a new session, in which the manager can adopt the running attempts.
+    ///
+    /// The same manager may take over again if it did not receive the list of attempts the first time.
+    TakeOver,
+    /// Reject the manager, because its epoch is lower than the current one.
+    RejectStale,
+    /// Exit, because the new manager does not adopt the attempts of the current session.
+    Shutdown,
 }
 
-/// Decides on a hello for the conversation `asked`. `adopts`: its manager wants to take over what still runs.
-pub fn admit(current: Option<Conversation>, asked: Conversation, adopts: bool) -> Admission {
+/// Decides how to respond to a manager that requests the session `requested`.
+///
+/// `adopts_attempts` is true if the manager wants to take over the attempts that are still running.
+pub fn admit(current: Option<ManagerSession>, requested: ManagerSession, adopts_attempts: bool) -> AdmissionDecision {
     match current {
-        None => Admission::Begins,
-        Some(current) if current == asked => Admission::GoesOn,
-        Some(current) if asked.epoch < current.epoch => Admission::IsOver,
-        Some(_) if adopts => Admission::TakesOver,
-        Some(_) => Admission::Ends,
+        None => AdmissionDecision::NewSession,
+        Some(current) if current == requested => AdmissionDecision::Resume,
+        Some(current) if requested.epoch < current.epoch => AdmissionDecision::RejectStale,
+        Some(_) if adopts_attempts => AdmissionDecision::TakeOver,
+        Some(_) => AdmissionDecision::Shutdown,
     }
 }
 
@@ -43,20 +48,23 @@ pub fn admit(current: Option<Conversation>, asked: Conversation, adopts: bool) -
 mod tests {
     use super::*;
 
+    const ADOPTS: bool = true;
+    const DISCARDS: bool = false;
+
     #[test]
-    fn a_later_manager_takes_over_and_an_earlier_one_is_not_heard() {
-        let conversation = |session, epoch| Conversation { session: SessionId(session), epoch: Epoch(epoch) };
-        let current = Some(conversation(7, 3));
-        for (asked, adopts, admission) in [
-            (conversation(7, 3), false, Admission::GoesOn),
-            (conversation(8, 3), true, Admission::TakesOver),
-            (conversation(8, 3), false, Admission::Ends),
-            (conversation(7, 2), true, Admission::IsOver),
-            (conversation(8, 4), true, Admission::TakesOver),
-            (conversation(8, 4), false, Admission::Ends),
+    fn newer_manager_takes_over_and_stale_manager_is_rejected() {
+        let manager_session = |id, epoch| ManagerSession { id: SessionId(id), epoch: Epoch(epoch) };
+        let current = Some(manager_session(7, 3));
+        for (requested, adopts_attempts, expected) in [
+            (manager_session(7, 3), DISCARDS, AdmissionDecision::Resume),
+            (manager_session(8, 3), ADOPTS, AdmissionDecision::TakeOver),
+            (manager_session(8, 3), DISCARDS, AdmissionDecision::Shutdown),
+            (manager_session(7, 2), ADOPTS, AdmissionDecision::RejectStale),
+            (manager_session(8, 4), ADOPTS, AdmissionDecision::TakeOver),
+            (manager_session(8, 4), DISCARDS, AdmissionDecision::Shutdown),
         ] {
-            assert_eq!(admit(current, asked, adopts), admission, "{asked:?}");
+            assert_eq!(admit(current, requested, adopts_attempts), expected, "{requested:?}");
         }
-        assert_eq!(admit(None, conversation(1, 1), true), Admission::Begins);
+        assert_eq!(admit(None, manager_session(1, 1), ADOPTS), AdmissionDecision::NewSession);
     }
 }

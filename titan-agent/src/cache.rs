@@ -1,4 +1,5 @@
-//! The host cache: the private directory in which Titan keeps agents, files and environments between batches.
+//! The host cache: a private directory that stores agent executables, input files and Python environments across
+//! batches.
 
 use std::fs::{self, Metadata, Permissions};
 use std::io;
@@ -8,67 +9,66 @@ use std::time::{Duration, SystemTime};
 
 use titan_platform::{directories, executable};
 
-use crate::own_folder;
+use crate::private_dir;
 
-/// Returns the possible cache directories, in the order in which the start script tries them.
-fn candidates() -> Vec<PathBuf> {
-    let user = rustix::process::geteuid().as_raw();
-    let shared = ["/var/tmp", "/tmp", "/dev/shm"].map(|parent| format!("{parent}/titan-{user}"));
-    let others = shared.into_iter().chain([format!("/run/user/{user}/titan")]).map(PathBuf::from);
-    directories::cache().map(|home| home.join("titan")).into_iter().chain(others).collect()
+/// Returns the candidate cache directories in order of preference. The agent's launch script uses the same order.
+fn candidate_dirs() -> Vec<PathBuf> {
+    let uid = rustix::process::geteuid().as_raw();
+    let temp_dirs = ["/var/tmp", "/tmp", "/dev/shm"].map(|parent| format!("{parent}/titan-{uid}"));
+    let fallbacks = temp_dirs.into_iter().chain([format!("/run/user/{uid}/titan")]).map(PathBuf::from);
+    directories::cache().map(|cache_home| cache_home.join("titan")).into_iter().chain(fallbacks).collect()
 }
 
-/// Returns the first of them.
-pub(crate) fn preferred() -> PathBuf {
-    candidates().swap_remove(0)
+/// Returns the first candidate cache directory, which may not exist yet.
+pub(crate) fn preferred_dir() -> PathBuf {
+    candidate_dirs().swap_remove(0)
 }
 
-/// Returns the cache directories that exist.
-pub fn existing() -> impl Iterator<Item = PathBuf> {
-    candidates().into_iter().filter(|cache| own_folder::is_ours(cache))
+/// Returns the cache directories that exist and are private to the current user.
+pub fn existing_dirs() -> impl Iterator<Item = PathBuf> {
+    candidate_dirs().into_iter().filter(|cache| private_dir::is_private(cache))
 }
 
-/// Creates a subdirectory of the cache. The cache that holds this executable is preferred: it is known to allow execution.
+/// Creates a subdirectory of the cache and returns its path.
 ///
-/// # Errors
-/// No cache directory can be created.
-pub fn subdirectory(name: &str) -> io::Result<PathBuf> {
+/// The cache that contains the current executable is preferred, because it is known to allow execution.
+pub fn create_subdirectory(name: &str) -> io::Result<PathBuf> {
     let executable = executable::path().unwrap_or_default();
-    let mut caches = candidates();
+    let mut caches = candidate_dirs();
     titan_collections::sort_by_key(&mut caches, |cache| executable.parent() != Some(cache));
     let create = |cache: &PathBuf| {
         if !cache.starts_with("/run/user") {
             cache.parent().map_or(Ok(()), fs::create_dir_all)?;
         }
-        own_folder::make(cache)?;
-        own_folder::make(&cache.join(name)).map(|()| cache.join(name))
+        private_dir::ensure(cache)?;
+        private_dir::ensure(&cache.join(name)).map(|()| cache.join(name))
     };
-    let first = create(&caches[0]);
-    first.or_else(|error| caches[1..].iter().find_map(|cache| create(cache).ok()).ok_or(error))
+    let first_result = create(&caches[0]);
+    first_result.or_else(|error| caches[1..].iter().find_map(|cache| create(cache).ok()).ok_or(error))
 }
 
-/// Returns the entries of a subdirectory in all caches.
-pub(crate) fn entries(subdirectory: impl AsRef<Path>) -> impl Iterator<Item = PathBuf> {
-    existing().flat_map(move |cache| children(&cache.join(&subdirectory)))
+/// Returns the entries of `subdirectory` in every existing cache directory.
+pub(crate) fn subdirectory_entries(subdirectory: impl AsRef<Path>) -> impl Iterator<Item = PathBuf> {
+    existing_dirs().flat_map(move |cache| dir_entries(&cache.join(&subdirectory)))
 }
 
-/// Returns the entries of a directory, or nothing if it cannot be read.
-pub(crate) fn children(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+/// Returns the paths in `directory`, or an empty iterator if it cannot be read.
+pub(crate) fn dir_entries(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
-#[expect(clippy::disallowed_methods, reason = "file times are wall-clock times; a wrong one only changes retention")]
+#[expect(clippy::disallowed_methods, reason = "file ages need the wall clock; clock errors only affect retention")]
 pub(crate) fn wall_clock() -> SystemTime {
     SystemTime::now()
 }
 
-/// Returns the time since a file was modified. A time in the future counts as now.
+/// Returns the time since a file was modified, or zero if the modification time is in the future.
 pub(crate) fn age(metadata: &Metadata) -> Duration {
-    metadata.modified().ok().and_then(|at| wall_clock().duration_since(at).ok()).unwrap_or_default()
+    metadata.modified().ok().and_then(|modified| wall_clock().duration_since(modified).ok()).unwrap_or_default()
 }
 
-/// Removes a file or a directory tree, even if a task has taken away its own permission to do that.
-pub(crate) fn remove(path: &Path) {
+/// Removes a file or directory tree, even if a task has made its directories unwritable. Errors are ignored.
+pub(crate) fn force_remove(path: &Path) {
     match fs::symlink_metadata(path) {
         Ok(metadata) if !metadata.is_dir() => drop(fs::remove_file(path)),
         Ok(_) if fs::remove_dir_all(path).is_err() => {
@@ -79,9 +79,10 @@ pub(crate) fn remove(path: &Path) {
     }
 }
 
+/// Recursively grants the owner full access to all directories under `path`.
 pub(crate) fn make_accessible(path: &Path) {
     let is_directory = fs::symlink_metadata(path).is_ok_and(|metadata| metadata.is_dir());
     if is_directory && fs::set_permissions(path, Permissions::from_mode(0o700)).is_ok() {
-        children(path).for_each(|child| make_accessible(&child));
+        dir_entries(path).for_each(|child| make_accessible(&child));
     }
 }

@@ -1,160 +1,186 @@
-//! Runs kernels on threads of their own, one for each slot. A kernel that panics is a failed task; the agent lives on.
+//! Runs kernel tasks on dedicated threads, one per slot. A panic in a kernel fails the task, but not the agent.
 //!
-//! These threads are not those of rayon: with short tasks, its idle threads caused half of all context switches.
+//! Rayon is not used here, because with short tasks its idle threads caused half of all context switches.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use kernels::{Cancel, Compute, ComputeError};
+use kernels::{CancelFlag, Compute, ComputeError};
 use titan_collections::SortedMap;
 use titan_proto::id::{AttemptId, JobId};
-use titan_proto::message::Outcome;
+use titan_proto::message::AttemptOutcome;
 
-use crate::core::Computed;
-use crate::crew::Crew;
-use crate::executor::{AttemptEvent, Listener, UNKNOWN_JOB, timed_out};
-use crate::suspension::Stopwatch;
+use crate::core::AttemptCompletion;
+use crate::executor::{AttemptEvent, AttemptListener, UNKNOWN_JOB, timeout_message};
+use crate::slot_pool::SlotPool;
+use crate::suspension::SuspendAwareStopwatch;
 use crate::{faults, panics};
 
-/// Number of ended computations that are reported together while others wait for threads.
-const HEARD_TOGETHER: usize = 128;
+/// While more tasks are queued, completions are reported in batches of this size.
+const COMPLETION_BATCH_SIZE: usize = 128;
 
-/// Number of runs with parameters of their own whose kernels stay loaded. Most tasks belong to the run of the task before, and what such tasks
-/// have in common, such as a long table, is made once.
-const LOADED_RUNS: usize = 2;
+/// Maximum number of cached kernels for jobs that have several runs with different parameters.
+///
+/// Most tasks belong to the same run as the previous task. Caching its kernel avoids recomputing shared data, such as a
+/// large table.
+const MAX_CACHED_RUNS: usize = 2;
 
-/// Stack of a thread, in bytes: as much as std's threads have.
+/// Stack size of a kernel thread. This matches the standard library's default.
 const STACK_BYTES: usize = 2 << 20;
 
-/// Environment variable that names a file with what planning has computed on this machine.
+/// Environment variable that names a file of precomputed kernel data, such as a reference orbit. It is set only for
+/// agents on the machine that planned the batch.
 pub const PRECOMPUTED_VARIABLE: &str = "TITAN_PRECOMPUTED";
 
-/// Reason why a task has no kernel.
+/// An error that prevents a task's kernel from being loaded.
 #[derive(Debug, Clone, thiserror::Error)]
-enum LoadError {
+enum KernelLoadError {
     #[error("{}", UNKNOWN_JOB)]
     UnknownJob,
-    #[error("the agent does not include kernel '{name}'")]
-    UnknownKernel { name: String },
+    #[error("the agent does not include kernel '{kernel_name}'")]
+    UnknownKernel { kernel_name: String },
     #[error(transparent)]
-    Params(#[from] ComputeError),
+    InvalidParams(#[from] ComputeError),
 }
 
-/// A job's kernel: its name, the kernel loaded with the job's parameters, and the time limit of a task.
-struct Loaded {
-    name: String,
-    of_job: Result<Arc<dyn Compute>, LoadError>,
+/// A job whose tasks run a kernel.
+struct KernelJob {
+    kernel_name: String,
+    /// The kernel, loaded with the job's parameters.
+    kernel: Result<Arc<dyn Compute>, KernelLoadError>,
+    /// Time limit per task, or 0 for no limit.
     timeout_ms: u64,
 }
 
-/// A computation, shared by the deciding thread and the thread that computes.
+/// The state of a kernel attempt, shared between the event loop and the thread that runs the kernel.
 #[derive(Default)]
-struct Running {
-    cancel: Cancel,
+struct KernelAttempt {
+    cancel: CancelFlag,
     timeout_ms: u64,
-    /// Start of the computation, once it has begun.
-    begun: OnceLock<Stopwatch>,
-    is_overdue: AtomicBool,
+    /// Measures the run time. Set when the kernel starts, and only if there is a timeout.
+    stopwatch: OnceLock<SuspendAwareStopwatch>,
+    has_timed_out: AtomicBool,
 }
 
-/// Loaded jobs, running computations, and the threads for them.
-pub(crate) struct Pool {
-    pub(crate) crew: Crew,
-    /// Number of computations that were handed to the threads and haven't ended.
-    unended: Arc<AtomicUsize>,
-    listener: Arc<dyn Listener>,
-    jobs: SortedMap<JobId, Loaded>,
-    /// Kernels of the last runs, with their parameters.
-    runs: VecDeque<(JobId, Vec<u8>, Arc<dyn Compute>)>,
-    running: SortedMap<AttemptId, Arc<Running>>,
+/// The executor for kernel tasks.
+pub(crate) struct KernelExecutor {
+    pub(crate) slot_pool: SlotPool,
+    /// Number of attempts that were submitted to the slot pool and have not finished.
+    unfinished_count: Arc<AtomicUsize>,
+    listener: Arc<dyn AttemptListener>,
+    jobs: SortedMap<JobId, KernelJob>,
+    /// The kernels of the most recent runs, keyed by job and parameters.
+    run_cache: VecDeque<(JobId, Vec<u8>, Arc<dyn Compute>)>,
+    attempts: SortedMap<AttemptId, Arc<KernelAttempt>>,
 }
 
-impl Pool {
-    /// Makes a pool of at most `slots` threads. The listener is told when a computation ends.
-    pub(crate) fn new(slots: u32, listener: Arc<dyn Listener>) -> Self {
-        let crew = Crew::new(slots, |number| format!("slot-{number}"), STACK_BYTES);
-        let jobs = SortedMap::new();
-        let running = SortedMap::new();
-        Self { crew, unended: Arc::default(), listener, jobs, runs: VecDeque::new(), running }
-    }
-
-    /// Loads a job's kernel. If that fails, each task of the job fails with the reason.
-    pub(crate) fn prepare(&mut self, job: JobId, name: &str, params: &[u8], timeout_ms: u64) {
-        self.jobs.insert(job, Loaded { name: name.to_owned(), of_job: load(name, params), timeout_ms });
-    }
-
-    /// Starts a computation. A task with `params` belongs to a run of its own.
-    pub(crate) fn start(&mut self, attempt: AttemptId, job: JobId, index: u32, params: Option<&[u8]>) {
-        let timeout_ms = self.jobs.get(&job).map_or(0, |loaded| loaded.timeout_ms);
-        let kernel = match params {
-            Some(params) => self.of_run(job, params),
-            None => self.jobs.get(&job).map_or(Err(LoadError::UnknownJob), |loaded| loaded.of_job.clone()),
-        };
-        let running = Arc::new(Running { timeout_ms, ..Running::default() });
-        if let Some(stopped) = self.running.insert(attempt, Arc::clone(&running))
-            && stopped.cancel.is_set()
-        {
-            running.cancel.set();
+impl KernelExecutor {
+    /// Creates an executor with at most `slots` threads. `listener` is notified when an attempt finishes.
+    pub(crate) fn new(slots: u32, listener: Arc<dyn AttemptListener>) -> Self {
+        let slot_pool = SlotPool::new(slots, |slot| format!("slot-{slot}"), STACK_BYTES);
+        Self {
+            slot_pool,
+            unfinished_count: Arc::default(),
+            listener,
+            jobs: SortedMap::new(),
+            run_cache: VecDeque::new(),
+            attempts: SortedMap::new(),
         }
-        let unended = Arc::clone(&self.unended);
+    }
+
+    /// Loads a job's kernel. If loading fails, every task of the job fails with that error.
+    pub(crate) fn register_job(&mut self, job: JobId, kernel_name: &str, params: &[u8], timeout_ms: u64) {
+        self.jobs.insert(
+            job,
+            KernelJob { kernel_name: kernel_name.to_owned(), kernel: load_kernel(kernel_name, params), timeout_ms },
+        );
+    }
+
+    /// Submits an attempt to the slot pool. `params`, if present, replaces the job's parameters.
+    pub(crate) fn start(&mut self, attempt: AttemptId, job: JobId, index: u32, params: Option<&[u8]>) {
+        let timeout_ms = self.jobs.get(&job).map_or(0, |kernel_job| kernel_job.timeout_ms);
+        let kernel = match params {
+            Some(params) => self.kernel_for_run(job, params),
+            None => {
+                self.jobs.get(&job).map_or(Err(KernelLoadError::UnknownJob), |kernel_job| kernel_job.kernel.clone())
+            }
+        };
+        let state = Arc::new(KernelAttempt { timeout_ms, ..KernelAttempt::default() });
+        if let Some(placeholder) = self.attempts.insert(attempt, Arc::clone(&state))
+            && placeholder.cancel.is_set()
+        {
+            state.cancel.set();
+        }
+        let unfinished_count = Arc::clone(&self.unfinished_count);
         let listener = Arc::clone(&self.listener);
-        unended.fetch_add(1, Ordering::Relaxed);
-        self.crew.give_quietly(attempt, move |_| {
-            let end = match kernel {
-                Ok(kernel) => compute(&*kernel, index, &running),
-                Err(error) => Computed::Failed { reason: error.to_string() },
+        unfinished_count.fetch_add(1, Ordering::Relaxed);
+        self.slot_pool.submit_without_waking(attempt, move |_| {
+            let completion = match kernel {
+                Ok(kernel) => run_kernel(&*kernel, index, &state),
+                Err(error) => AttemptCompletion::Failed { reason: error.to_string() },
             };
-            let left = unended.fetch_sub(1, Ordering::Relaxed) - 1;
-            listener.hear(attempt, AttemptEvent::Ended(end), !left.is_multiple_of(HEARD_TOGETHER));
+            let remaining = unfinished_count.fetch_sub(1, Ordering::Relaxed) - 1;
+            listener.on_event(
+                attempt,
+                AttemptEvent::Finished(completion),
+                !remaining.is_multiple_of(COMPLETION_BATCH_SIZE),
+            );
         });
     }
 
-    /// Returns the kernel of a run, which may still be loaded.
-    fn of_run(&mut self, job: JobId, params: &[u8]) -> Result<Arc<dyn Compute>, LoadError> {
-        let is_it = |(of, loaded, _): &(JobId, Vec<u8>, _)| *of == job && loaded == params;
-        if let Some((.., kernel)) = self.runs.iter().find(|run| is_it(run)) {
+    /// Returns the kernel for a run's parameters, loading it unless it is cached.
+    fn kernel_for_run(&mut self, job: JobId, params: &[u8]) -> Result<Arc<dyn Compute>, KernelLoadError> {
+        let is_match =
+            |(cached_job, cached_params, _): &(JobId, Vec<u8>, _)| *cached_job == job && cached_params == params;
+        if let Some((.., kernel)) = self.run_cache.iter().find(|entry| is_match(entry)) {
             return Ok(Arc::clone(kernel));
         }
-        let kernel = load(&self.jobs.get(&job).ok_or(LoadError::UnknownJob)?.name, params)?;
-        self.runs.truncate(LOADED_RUNS - 1);
-        self.runs.push_front((job, params.to_vec(), Arc::clone(&kernel)));
+        let kernel = load_kernel(&self.jobs.get(&job).ok_or(KernelLoadError::UnknownJob)?.kernel_name, params)?;
+        self.run_cache.truncate(MAX_CACHED_RUNS - 1);
+        self.run_cache.push_front((job, params.to_vec(), Arc::clone(&kernel)));
         Ok(kernel)
     }
 
-    /// Asks a computation to stop. One that isn't started yet finds itself stopped when it starts.
+    /// Cancels an attempt.
+    ///
+    /// If the attempt has not been submitted yet, this inserts a placeholder so that it is cancelled when it starts.
     pub(crate) fn stop(&mut self, attempt: AttemptId) {
-        self.running.entry(attempt).or_default().cancel.set();
+        self.attempts.entry(attempt).or_default().cancel.set();
     }
 
-    /// Does what is due now and then: tries again to make threads that couldn't be made, and stops computations
-    /// that exceed their time limit.
-    pub(crate) fn look_around(&self) {
-        self.crew.replace_ended();
-        for running in self.running.values().filter(|running| running.timeout_ms > 0) {
-            let most = Duration::from_millis(running.timeout_ms);
-            if running.begun.get().and_then(|begun| begun.reaches(most)).is_some_and(|at| Instant::now() >= at) {
-                running.is_overdue.store(true, Ordering::Relaxed);
-                running.cancel.set();
+    /// Performs periodic maintenance: retries failed thread spawns and cancels attempts that have timed out.
+    pub(crate) fn run_maintenance(&self) {
+        self.slot_pool.replenish_threads();
+        for state in self.attempts.values().filter(|state| state.timeout_ms > 0) {
+            let timeout = Duration::from_millis(state.timeout_ms);
+            if state
+                .stopwatch
+                .get()
+                .and_then(|stopwatch| stopwatch.deadline_for(timeout))
+                .is_some_and(|deadline| Instant::now() >= deadline)
+            {
+                state.has_timed_out.store(true, Ordering::Relaxed);
+                state.cancel.set();
             }
         }
     }
 
-    /// Gives up attempts for which the host has no room at all, and returns their outcomes. None of them had begun.
-    pub(crate) fn give_up(&self, host: &str) -> Vec<(AttemptId, Outcome)> {
-        let given_up = self.crew.give_up(host);
-        self.unended.fetch_sub(given_up.len(), Ordering::Relaxed);
-        given_up
+    /// Removes the queued attempts that have waited too long for system resources, and returns their outcomes.
+    pub(crate) fn take_starved(&self, host: &str) -> Vec<(AttemptId, AttemptOutcome)> {
+        let starved = self.slot_pool.take_starved(host);
+        self.unfinished_count.fetch_sub(starved.len(), Ordering::Relaxed);
+        starved
     }
 
-    pub(crate) fn ended(&mut self, attempt: AttemptId) {
-        self.running.remove(&attempt);
+    pub(crate) fn on_finished(&mut self, attempt: AttemptId) {
+        self.attempts.remove(&attempt);
     }
 }
 
-fn load(name: &str, params: &[u8]) -> Result<Arc<dyn Compute>, LoadError> {
-    let kernel = kernels::find(name).ok_or_else(|| LoadError::UnknownKernel { name: name.to_owned() })?;
+fn load_kernel(name: &str, params: &[u8]) -> Result<Arc<dyn Compute>, KernelLoadError> {
+    let kernel = kernels::find(name).ok_or_else(|| KernelLoadError::UnknownKernel { kernel_name: name.to_owned() })?;
     let compute = kernel.load(params)?;
     if let Some(data) = std::env::var_os(PRECOMPUTED_VARIABLE).and_then(|path| std::fs::read(path).ok()) {
         compute.preload(&data);
@@ -162,26 +188,26 @@ fn load(name: &str, params: &[u8]) -> Result<Arc<dyn Compute>, LoadError> {
     Ok(compute.into())
 }
 
-fn compute(kernel: &dyn Compute, task: u32, running: &Running) -> Computed {
+fn run_kernel(kernel: &dyn Compute, task_index: u32, state: &KernelAttempt) -> AttemptCompletion {
     let started = Instant::now();
-    let cancel = &running.cancel;
-    if running.timeout_ms > 0 {
-        running.begun.get_or_init(Stopwatch::start);
+    let cancel = &state.cancel;
+    if state.timeout_ms > 0 {
+        state.stopwatch.get_or_init(SuspendAwareStopwatch::start);
     }
-    let outcome = panics::caught(|| {
-        faults::before_task(task, cancel)?;
-        kernel.compute(task, cancel)
+    let result = panics::catch(|| {
+        faults::inject_before_task(task_index, cancel)?;
+        kernel.compute(task_index, cancel)
     });
-    match outcome {
-        Ok(Ok(result)) => {
-            let crc = crc32fast::hash(&result);
-            Computed::Completed { result: result.into(), crc, compute: started.elapsed() }
+    match result {
+        Ok(Ok(output)) => {
+            let crc = crc32fast::hash(&output);
+            AttemptCompletion::KernelSucceeded { result: output.into(), crc, compute_time: started.elapsed() }
         }
-        Ok(Err(ComputeError::Cancelled)) if running.is_overdue.load(Ordering::Relaxed) => {
-            Computed::Failed { reason: timed_out(running.timeout_ms) }
+        Ok(Err(ComputeError::Cancelled)) if state.has_timed_out.load(Ordering::Relaxed) => {
+            AttemptCompletion::Failed { reason: timeout_message(state.timeout_ms) }
         }
-        Ok(Err(ComputeError::Cancelled)) => Computed::Cancelled,
-        Ok(Err(error)) => Computed::Failed { reason: error.to_string() },
-        Err(panic) => Computed::Failed { reason: format!("the kernel panicked: {panic}") },
+        Ok(Err(ComputeError::Cancelled)) => AttemptCompletion::Cancelled,
+        Ok(Err(error)) => AttemptCompletion::Failed { reason: error.to_string() },
+        Err(panic) => AttemptCompletion::Failed { reason: format!("the kernel panicked: {panic}") },
     }
 }

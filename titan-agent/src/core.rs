@@ -1,7 +1,10 @@
-//! Decides which attempts start, what the manager is told, and when the agent ends, without a thread, a clock or a stream.
+//! The agent's state machine, which decides when attempts start, what is sent to the manager, and when the agent exits.
+//!
+//! It performs no I/O and reads no clock. The caller passes in events and the current time, and applies the resulting
+//! effects.
 
+mod dispatch;
 mod event;
-mod starts;
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -9,468 +12,526 @@ use std::time::Duration;
 use bytes::Bytes;
 use titan_collections::{SortedMap, SortedSet};
 use titan_proto::id::{AttemptId, JobId, TaskId};
-use titan_proto::message::{Configure, HeldState, MAX_SLOTS, Outcome, Part, ResultSummary, ToAgent, ToManager, Work};
-use titan_proto::service::Endpoint;
+use titan_proto::message::{
+    AttemptOutcome, HeldAttemptState, JobPayload, MAX_SLOTS, ResultSummary, SessionConfig, TaskPayload, ToAgent,
+    ToManager,
+};
+use titan_proto::service::ServiceEndpoint;
 use titan_proto::time::Timestamp;
 
-pub use event::{Computed, Effect, Event, Exit, ProtocolError};
+pub use event::{AgentEffect, AgentEvent, AgentExitReason, AttemptCompletion, ManagerProtocolError};
 
-/// Most bytes of results that the manager hasn't acknowledged. Beyond that nothing new starts, so that a slow link doesn't fill the memory.
+/// Limit on the total size of results that the manager has not acknowledged.
+///
+/// No attempts start while the limit is reached, so that a slow link cannot exhaust the agent's memory.
 pub const MAX_UNACKNOWLEDGED_BYTES: u64 = 64 << 20;
-/// Longest queue of attempts. A manager that sends more starts ahead is broken.
-const MAX_QUEUED: usize = 1 << 20;
-/// Number of waiting attempts for each slot that are enough for a while.
-const PLENTY: usize = 8;
-/// Longest regular time between two ticks. After a gap of more than twice as much the agent assumes that it slept.
-pub const MAX_TICK: Duration = Duration::from_secs(1);
-/// The lease until a manager sets one.
+/// Maximum length of the attempt queue. Exceeding it is a protocol error.
+const MAX_QUEUED_ATTEMPTS: usize = 1 << 20;
+/// Number of queued attempts per slot that is enough to keep the agent busy while it delays its reports.
+const DEEP_QUEUE_PER_SLOT: usize = 8;
+/// Maximum expected interval between ticks.
+///
+/// After a gap of more than twice this interval, the agent assumes that it was suspended.
+pub const MAX_TICK_INTERVAL: Duration = Duration::from_secs(1);
+/// The lease duration that applies until a manager configures one.
 pub(crate) const INITIAL_LEASE: Duration = Duration::from_secs(60);
-/// Longest time of a quick computation.
-const QUICK: Duration = Duration::from_micros(100);
-/// Longest time of a short command.
-const SHORT: Duration = Duration::from_millis(20);
+/// Kernel tasks are started in bursts while their average run time is below this threshold.
+const FAST_KERNEL_THRESHOLD: Duration = Duration::from_micros(100);
+/// Commands are dispatched before a slot is free while their average run time is below this threshold.
+const FAST_COMMAND_THRESHOLD: Duration = Duration::from_millis(20);
 
-/// An outcome that the manager hasn't acknowledged.
+/// A finished attempt whose outcome the manager has not acknowledged.
 #[derive(Debug)]
-struct Unacknowledged {
+struct FinishedAttempt {
     task: TaskId,
-    /// The result, as far as it is kept here.
+    /// The result of a kernel task. Empty for commands, whose output is streamed.
     result: Bytes,
     outcome: ToManager,
 }
 
-/// An attempt that hasn't begun.
+/// An attempt that has not been dispatched to an executor yet.
 #[derive(Debug)]
-struct Queued {
+struct QueuedAttempt {
     attempt: AttemptId,
     task: TaskId,
-    tried: u32,
-    part: Part,
-    /// The attempt waits for its files.
-    waits: bool,
+    attempt_count: u32,
+    payload: TaskPayload,
+    /// Whether the attempt's input files are still being fetched.
+    waits_for_inputs: bool,
 }
 
-/// Kind of an attempt, which decides how many run at once.
+/// The kind of an attempt, which determines how many attempts may run concurrently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
-    /// A command. It begins at once, so no more of them run than there are slots.
+enum AttemptKind {
+    /// A command. Each running command occupies a slot.
     Command,
-    /// A computation, which may be one of many quick ones that are begun together.
-    Computation,
-    /// A computation that was tried before and may take the agent down. It isn't begun together with many others,
-    /// so that the cause is known.
-    Suspect,
-    /// A replica of a service. It takes no slot.
+    /// The first attempt of a kernel task. Fast kernel tasks are started in bursts that exceed the slot count.
+    Kernel,
+    /// A retry of a kernel task, whose previous attempt may have crashed an agent. It is never part of a burst, so that
+    /// another crash can be attributed to it.
+    KernelRetry,
+    /// A service replica, which does not occupy a slot.
     Replica,
 }
 
-/// An attempt that runs.
 #[derive(Debug, Clone, Copy)]
-struct Run {
+struct RunningAttempt {
     task: TaskId,
-    kind: Kind,
+    kind: AttemptKind,
 }
 
-/// The agent's state. Changed only by [`Agent::handle`].
+/// The agent's state machine. All state changes go through [`Agent::handle`].
 #[derive(Debug, Default)]
 pub struct Agent {
+    /// The configured number of slots, or 0 before the agent is configured.
     slots: u32,
-    /// Number of attempts for which there is room at once: as many as slots, or fewer.
-    room: u32,
+    /// Number of slots that the host's resource limits currently allow the agent to use.
+    capacity: u32,
     lease: Duration,
-    ends_with_channel: bool,
+    exits_on_disconnect: bool,
     jobs: SortedSet<JobId>,
-    /// Jobs that are services.
-    services: SortedSet<JobId>,
-    /// Replicas that are ready.
-    ready: SortedMap<AttemptId, Endpoint>,
-    queue: VecDeque<Queued>,
-    running: SortedMap<AttemptId, Run>,
-    /// Number of running attempts of each kind.
-    kinds: [usize; 4],
-    /// Commands that wait for the next free slots.
-    ahead: SortedMap<AttemptId, TaskId>,
-    /// Commands of `ahead` that the manager has asked back.
+    service_jobs: SortedSet<JobId>,
+    ready_replicas: SortedMap<AttemptId, ServiceEndpoint>,
+    queue: VecDeque<QueuedAttempt>,
+    running: SortedMap<AttemptId, RunningAttempt>,
+    /// Number of running attempts, indexed by [`AttemptKind`].
+    running_by_kind: [usize; 4],
+    /// Commands that were dispatched early and will start as soon as a slot is free.
+    awaiting_slot: SortedMap<AttemptId, TaskId>,
+    /// Commands in `awaiting_slot` that the manager has recalled.
     recalled: SortedSet<AttemptId>,
-    /// Attempts that have files and aren't over.
-    with_files: SortedSet<AttemptId>,
-    unacknowledged: SortedMap<AttemptId, Unacknowledged>,
-    /// The notices of attempts whose outcomes are not acknowledged. A manager that dies may not have logged them.
+    /// Attempts whose input files have not been released yet.
+    holding_inputs: SortedSet<AttemptId>,
+    unacknowledged: SortedMap<AttemptId, FinishedAttempt>,
+    /// Notices of attempts whose outcomes have not been acknowledged. They are resent after a takeover, because the
+    /// previous manager may have died before logging them.
     notices: SortedMap<AttemptId, Vec<ToManager>>,
-    /// Size of the results in `unacknowledged`, in bytes.
+    /// Total size of the results in `unacknowledged`.
     unacknowledged_bytes: u64,
-    /// Moving average of the time that computations take; the last one counts most.
-    compute: Duration,
-    /// Moving average of the time that commands take.
-    command: Duration,
-    /// Running attempts that were told to stop.
-    stopped: SortedSet<AttemptId>,
-    /// Attempts of an earlier manager whose end isn't reported.
+    /// Exponential moving average of the run time of kernel tasks.
+    average_kernel_time: Duration,
+    /// Exponential moving average of the run time of commands.
+    average_command_time: Duration,
+    /// Attempts that were asked to stop and have not finished yet.
+    stopping: SortedSet<AttemptId>,
+    /// Attempts of a previous manager whose outcomes must not be reported.
     forgotten: SortedSet<AttemptId>,
-    /// Beginning of the lease.
-    last_heard: Timestamp,
-    last_tick: Timestamp,
-    exited: bool,
+    lease_renewed_at: Timestamp,
+    last_tick_at: Timestamp,
+    has_exited: bool,
 }
 
 impl Agent {
-    /// Makes an agent that has just said hello.
+    /// Creates an unconfigured agent whose initial lease starts at `now`.
     pub fn new(now: Timestamp) -> Self {
         Self {
             lease: INITIAL_LEASE,
-            compute: QUICK,
-            command: SHORT,
-            last_heard: now,
-            last_tick: now,
+            average_kernel_time: FAST_KERNEL_THRESHOLD,
+            average_command_time: FAST_COMMAND_THRESHOLD,
+            lease_renewed_at: now,
+            last_tick_at: now,
             ..Self::default()
         }
     }
 
-    /// Handles an event and appends the effects that follow from it. After [`Effect::Exit`] nothing changes.
-    pub fn handle(&mut self, now: Timestamp, event: Event, effects: &mut Vec<Effect>) {
-        if self.exited {
+    /// Handles an event and appends the resulting effects to `effects`.
+    ///
+    /// All events after an [`AgentEffect::Exit`] are ignored.
+    pub fn handle(&mut self, now: Timestamp, event: AgentEvent, effects: &mut Vec<AgentEffect>) {
+        if self.has_exited {
             return;
         }
         match event {
-            Event::Message(message) => self.on_message(message, effects),
-            Event::Heard { at } => self.last_heard = self.last_heard.max(at),
-            Event::Staged { attempt, failure } => self.on_staged(attempt, failure, effects),
-            Event::Begun { attempt } => {
-                if let Some(task) = self.ahead.remove(&attempt) {
-                    self.begin(attempt, task, Kind::Command, effects);
+            AgentEvent::Message(message) => self.on_message(message, effects),
+            AgentEvent::LeaseRenewed { at } => self.lease_renewed_at = self.lease_renewed_at.max(at),
+            AgentEvent::InputsStaged { attempt, failure } => self.on_inputs_staged(attempt, failure, effects),
+            AgentEvent::AttemptStarted { attempt } => {
+                if let Some(task) = self.awaiting_slot.remove(&attempt) {
+                    self.mark_started(attempt, task, AttemptKind::Command, effects);
                 }
             }
-            Event::Withdrawn { attempt, had_waited } => self.on_withdrawn(attempt, had_waited, effects),
-            Event::Ready { attempt, endpoint } => {
-                self.ready.insert(attempt, endpoint.clone());
-                effects.push(Effect::Send(ToManager::Ready { attempt, endpoint }));
+            AgentEvent::WithdrawReply { attempt, was_withdrawn } => {
+                self.on_withdraw_reply(attempt, was_withdrawn, effects);
             }
-            Event::Notice { attempt, message } => {
-                if self.has_begun(attempt) && !self.forgotten.contains(&attempt) {
+            AgentEvent::ReplicaReady { attempt, endpoint } => {
+                self.ready_replicas.insert(attempt, endpoint.clone());
+                effects.push(AgentEffect::Send(ToManager::ReplicaReady { attempt, endpoint }));
+            }
+            AgentEvent::Notice { attempt, message } => {
+                if self.is_dispatched(attempt) && !self.forgotten.contains(&attempt) {
                     self.notices.entry(attempt).or_default().push(message.clone());
                 }
-                effects.push(Effect::Send(message));
+                effects.push(AgentEffect::Send(message));
             }
-            Event::Computed { attempt, end } => self.on_computed(attempt, end, effects),
-            Event::Room { tasks, reason } => self.on_room(tasks, reason, effects),
-            // An agent that was never configured ends with its channel too.
-            Event::ChannelClosed if self.ends_with_channel || self.slots == 0 => {
-                self.exit(Exit::ChannelClosed, effects);
+            AgentEvent::AttemptFinished { attempt, completion } => self.on_finished(attempt, completion, effects),
+            AgentEvent::CapacityMeasured { capacity: measured_capacity, reason } => {
+                self.on_capacity_measured(measured_capacity, reason, effects);
             }
-            Event::ChannelClosed => {}
-            Event::TakenOver => self.on_taken_over(effects),
-            Event::Goodbye => self.exit(Exit::Goodbye, effects),
-            Event::Tick => self.on_tick(now, effects),
+            // An agent that was never configured does not wait for a reconnection either.
+            AgentEvent::ConnectionClosed if self.exits_on_disconnect || self.slots == 0 => {
+                self.exit(AgentExitReason::ConnectionClosed, effects);
+            }
+            AgentEvent::ConnectionClosed => {}
+            AgentEvent::TakenOver => self.on_taken_over(effects),
+            AgentEvent::Goodbye => self.exit(AgentExitReason::Goodbye, effects),
+            AgentEvent::Tick => self.on_tick(now, effects),
         }
-        self.start_what_fits(now, effects);
+        self.dispatch_queued(now, effects);
     }
 
-    fn exit(&mut self, exit: Exit, effects: &mut Vec<Effect>) {
-        self.exited = true;
+    fn exit(&mut self, reason: AgentExitReason, effects: &mut Vec<AgentEffect>) {
+        self.has_exited = true;
         self.queue.clear();
-        effects.push(Effect::Exit(exit));
+        effects.push(AgentEffect::Exit(reason));
     }
 
-    fn on_message(&mut self, message: ToAgent, effects: &mut Vec<Effect>) {
+    fn on_message(&mut self, message: ToAgent, effects: &mut Vec<AgentEffect>) {
         match message {
-            ToAgent::Configure(configure) => self.on_configure(configure, effects),
-            ToAgent::Job { job, work } => {
+            ToAgent::Configure(config) => self.on_configure(config, effects),
+            ToAgent::DefineJob { job, payload } => {
                 self.jobs.insert(job);
-                if matches!(&work, Work::Command(command) if command.service.is_some()) {
-                    self.services.insert(job);
+                if matches!(&payload, JobPayload::Command(command) if command.service.is_some()) {
+                    self.service_jobs.insert(job);
                 }
-                effects.push(Effect::Prepare { job, work });
+                effects.push(AgentEffect::PrepareJob { job, payload });
             }
-            ToAgent::Start { attempt, task, tried, part } => {
-                self.on_start(Queued { attempt, task, tried, part, waits: false }, effects);
+            ToAgent::Start { attempt, task, attempt_count, payload } => {
+                self.on_start(
+                    QueuedAttempt { attempt, task, attempt_count, payload, waits_for_inputs: false },
+                    effects,
+                );
             }
-            ToAgent::Files { set, entries } => effects.push(Effect::Files { set, entries }),
-            ToAgent::Piece { stream, failure } => effects.push(Effect::Piece { stream, failure }),
+            ToAgent::Files { set, entries } => effects.push(AgentEffect::AddFileEntries { set, entries }),
+            ToAgent::BlobChunkSent { stream, failure } => effects.push(AgentEffect::FinishChunk { stream, failure }),
             ToAgent::Recall { attempt } => self.on_recall(attempt, effects),
             ToAgent::Cancel { attempt } => self.on_cancel(attempt, effects),
             ToAgent::Acknowledge { attempt } => {
-                self.forget_outcome(attempt);
-                effects.push(Effect::Drop { attempt });
+                self.discard_outcome(attempt);
+                effects.push(AgentEffect::DiscardStream { attempt });
             }
-            ToAgent::Adopt { attempt, have, .. } => self.on_adopt(attempt, have, effects),
+            ToAgent::Adopt { attempt, received_bytes, .. } => self.on_adopt(attempt, received_bytes, effects),
             ToAgent::Forget { attempt } => self.on_forget(attempt, effects),
-            ToAgent::Serving { service, endpoints } => effects.push(Effect::Serving { service, endpoints }),
+            ToAgent::ServiceEndpoints { service, endpoints } => {
+                effects.push(AgentEffect::SetEndpoints { service, endpoints });
+            }
             ToAgent::Retire { attempt } => self.on_retire(attempt, effects),
-            ToAgent::Slots { slots } => self.on_slots(slots, effects),
+            ToAgent::SetSlots { slots } => self.on_set_slots(slots, effects),
         }
     }
 
-    /// Makes ready for a new manager: it starts again what hasn't begun, and is told of what has.
-    fn on_taken_over(&mut self, effects: &mut Vec<Effect>) {
+    /// Resets the state for a new manager.
+    ///
+    /// Attempts that have not started are dropped, because the new manager will schedule them again.
+    fn on_taken_over(&mut self, effects: &mut Vec<AgentEffect>) {
         self.jobs.clear();
-        // A cancelled attempt can't go on.
-        let is_cancelled = |outcome: &_| matches!(outcome, ToManager::Finished { outcome: Outcome::Cancelled, .. });
+        // A cancelled attempt cannot be adopted.
+        let is_cancelled =
+            |outcome: &_| matches!(outcome, ToManager::Finished { outcome: AttemptOutcome::Cancelled, .. });
         // Cancelled attempts have no result, so `unacknowledged_bytes` stays the same.
-        self.unacknowledged.retain(|_, ended| !is_cancelled(&ended.outcome));
-        for Queued { attempt, .. } in std::mem::take(&mut self.queue) {
-            self.release(attempt, effects);
+        self.unacknowledged.retain(|_, finished| !is_cancelled(&finished.outcome));
+        for QueuedAttempt { attempt, .. } in std::mem::take(&mut self.queue) {
+            self.release_inputs(attempt, effects);
         }
-        // The answer tells whether a command that waited for a slot has just got one.
-        effects.extend(self.ahead.keys().map(|attempt| Effect::Withdraw { attempt: *attempt }));
+        // Commands that await a slot may start at any moment. The reply to each withdrawal reveals whether that
+        // happened.
+        effects.extend(self.awaiting_slot.keys().map(|attempt| AgentEffect::Withdraw { attempt: *attempt }));
     }
 
-    /// Returns the attempts that the agent holds for a manager that takes over, with their tasks and states.
-    pub fn held(&self) -> Vec<(AttemptId, TaskId, HeldState)> {
-        let running = self.running.iter().map(|(attempt, run)| match self.stopped.contains(attempt) {
-            true => (*attempt, run.task, HeldState::Stops),
-            false => (*attempt, run.task, HeldState::Runs),
+    /// Returns the attempts that a new manager can adopt, with their tasks and states.
+    pub fn held_attempts(&self) -> Vec<(AttemptId, TaskId, HeldAttemptState)> {
+        let running = self.running.iter().map(|(attempt, running)| match self.stopping.contains(attempt) {
+            true => (*attempt, running.task, HeldAttemptState::Stopping),
+            false => (*attempt, running.task, HeldAttemptState::Running),
         });
-        let ended = self.unacknowledged.iter().map(|(attempt, ended)| (*attempt, ended.task, HeldState::Ended));
-        running.chain(ended).collect()
+        let finished =
+            self.unacknowledged.iter().map(|(attempt, finished)| (*attempt, finished.task, HeldAttemptState::Finished));
+        running.chain(finished).collect()
     }
 
-    fn on_adopt(&mut self, attempt: AttemptId, have: u64, effects: &mut Vec<Effect>) {
-        // An attempt that an earlier manager wanted forgotten still ends, but this manager is told of it.
+    fn on_adopt(&mut self, attempt: AttemptId, received_bytes: u64, effects: &mut Vec<AgentEffect>) {
+        // Undo an earlier `Forget`. The attempt is still being stopped, but its outcome will now be reported.
         self.forgotten.remove(&attempt);
         let notices = self.notices.get(&attempt).into_iter().flatten();
-        effects.extend(notices.filter(|notice| needs_adoption(notice)).cloned().map(Effect::Send));
-        let ended = self.unacknowledged.get(&attempt);
-        let (result, then) = ended.map(|ended| (ended.result.clone(), ended.outcome.clone())).unzip();
-        effects.push(Effect::SayAgain { attempt, have, result: result.unwrap_or_default(), then });
-        if let Some(endpoint) = self.ready.get(&attempt).cloned() {
-            effects.push(Effect::Send(ToManager::Ready { attempt, endpoint }));
+        effects.extend(notices.filter(|notice| requires_adoption(notice)).cloned().map(AgentEffect::Send));
+        let finished = self.unacknowledged.get(&attempt);
+        let (result, outcome) = finished.map(|finished| (finished.result.clone(), finished.outcome.clone())).unzip();
+        effects.push(AgentEffect::ResendStream {
+            attempt,
+            received_bytes,
+            result: result.unwrap_or_default(),
+            outcome,
+        });
+        if let Some(endpoint) = self.ready_replicas.get(&attempt).cloned() {
+            effects.push(AgentEffect::Send(ToManager::ReplicaReady { attempt, endpoint }));
         }
     }
 
-    fn on_retire(&mut self, attempt: AttemptId, effects: &mut Vec<Effect>) {
-        if let Some(task) = self.unqueue(attempt) {
-            self.end(attempt, task, Computed::Cancelled, effects);
+    fn on_retire(&mut self, attempt: AttemptId, effects: &mut Vec<AgentEffect>) {
+        if let Some(task) = self.remove_queued(attempt) {
+            self.report_outcome(attempt, task, AttemptCompletion::Cancelled, effects);
         } else if self.running.contains_key(&attempt) {
-            effects.push(Effect::Retire { attempt });
+            effects.push(AgentEffect::Retire { attempt });
         }
     }
 
-    fn on_forget(&mut self, attempt: AttemptId, effects: &mut Vec<Effect>) {
-        self.forget_outcome(attempt);
-        if self.has_begun(attempt) {
+    fn on_forget(&mut self, attempt: AttemptId, effects: &mut Vec<AgentEffect>) {
+        self.discard_outcome(attempt);
+        if self.is_dispatched(attempt) {
             self.forgotten.insert(attempt);
             self.stop(attempt, effects);
         }
-        effects.push(Effect::Drop { attempt });
+        effects.push(AgentEffect::DiscardStream { attempt });
     }
 
-    fn on_configure(&mut self, configure: Configure, effects: &mut Vec<Effect>) {
-        self.slots = configure.slots.clamp(1, MAX_SLOTS);
-        self.room = self.slots;
-        self.lease = Duration::from_millis(configure.lease_ms);
-        self.ends_with_channel = configure.ends_with_channel;
-        effects.push(Effect::Configure(Configure { slots: self.slots, ..configure }));
-        self.repeat_notices(effects);
+    fn on_configure(&mut self, config: SessionConfig, effects: &mut Vec<AgentEffect>) {
+        self.slots = config.slots.clamp(1, MAX_SLOTS);
+        self.capacity = self.slots;
+        self.lease = Duration::from_millis(config.lease_ms);
+        self.exits_on_disconnect = config.exits_on_disconnect;
+        effects.push(AgentEffect::Configure(SessionConfig { slots: self.slots, ..config }));
+        self.resend_notices(effects);
     }
 
     /// Sends a new manager the notices that the previous one may have missed.
-    fn repeat_notices(&mut self, effects: &mut Vec<Effect>) {
+    fn resend_notices(&mut self, effects: &mut Vec<AgentEffect>) {
         for (attempt, notices) in std::mem::take(&mut self.notices) {
-            effects.extend(notices.iter().filter(|notice| !needs_adoption(notice)).cloned().map(Effect::Send));
-            if self.has_begun(attempt) || self.unacknowledged.contains_key(&attempt) {
+            effects.extend(notices.iter().filter(|notice| !requires_adoption(notice)).cloned().map(AgentEffect::Send));
+            if self.is_dispatched(attempt) || self.unacknowledged.contains_key(&attempt) {
                 self.notices.insert(attempt, notices);
             }
         }
     }
 
-    fn on_slots(&mut self, slots: u32, effects: &mut Vec<Effect>) {
-        let was_crowded = self.room < self.slots;
+    fn on_set_slots(&mut self, slots: u32, effects: &mut Vec<AgentEffect>) {
+        let was_constrained = self.capacity < self.slots;
         self.slots = slots.clamp(1, MAX_SLOTS);
-        self.room = self.slots;
-        // A report of less room may have crossed this message.
-        effects.extend(was_crowded.then(|| Effect::Send(ToManager::Room { tasks: self.room, reason: String::new() })));
-        effects.push(Effect::Slots(self.slots));
+        self.capacity = self.slots;
+        // A report of reduced capacity may still be in flight to the manager, so send one that supersedes it.
+        effects.extend(was_constrained.then(|| {
+            AgentEffect::Send(ToManager::CapacityChanged { max_tasks: self.capacity, reason: String::new() })
+        }));
+        effects.push(AgentEffect::SetSlots(self.slots));
     }
 
-    fn on_room(&mut self, tasks: u32, reason: String, effects: &mut Vec<Effect>) {
-        let room = tasks.clamp(1, self.slots.max(1));
-        if self.slots > 0 && room != self.room {
-            self.room = room;
-            effects.push(Effect::Send(ToManager::Room { tasks: room, reason }));
+    fn on_capacity_measured(&mut self, measured_capacity: u32, reason: String, effects: &mut Vec<AgentEffect>) {
+        let capacity = measured_capacity.clamp(1, self.slots.max(1));
+        if self.slots > 0 && capacity != self.capacity {
+            self.capacity = capacity;
+            effects.push(AgentEffect::Send(ToManager::CapacityChanged { max_tasks: capacity, reason }));
         }
     }
 
-    fn on_start(&mut self, mut queued: Queued, effects: &mut Vec<Effect>) {
+    fn on_start(&mut self, mut queued: QueuedAttempt, effects: &mut Vec<AgentEffect>) {
         let reason = if self.slots == 0 {
-            ProtocolError::NotConfigured
+            ManagerProtocolError::NotConfigured
         } else if !self.jobs.contains(&queued.task.job) {
-            ProtocolError::UnknownJob
-        } else if self.queue.len() >= MAX_QUEUED {
-            ProtocolError::QueueFull
+            ManagerProtocolError::UnknownJob
+        } else if self.queue.len() >= MAX_QUEUED_ATTEMPTS {
+            ManagerProtocolError::QueueFull
         } else {
-            if let Part::Command(command) = &queued.part
+            if let TaskPayload::Command(command) = &queued.payload
                 && !command.inputs.is_empty()
             {
-                effects.push(Effect::Stage { attempt: queued.attempt, sets: command.inputs.clone() });
-                self.with_files.insert(queued.attempt);
-                queued.waits = true;
+                effects.push(AgentEffect::StageInputs { attempt: queued.attempt, sets: command.inputs.clone() });
+                self.holding_inputs.insert(queued.attempt);
+                queued.waits_for_inputs = true;
             }
             self.queue.push_back(queued);
             return;
         };
-        self.exit(Exit::Protocol { reason }, effects);
+        self.exit(AgentExitReason::Protocol { reason }, effects);
     }
 
-    fn on_staged(&mut self, attempt: AttemptId, failure: Option<Outcome>, effects: &mut Vec<Effect>) {
+    fn on_inputs_staged(
+        &mut self,
+        attempt: AttemptId,
+        failure: Option<AttemptOutcome>,
+        effects: &mut Vec<AgentEffect>,
+    ) {
         if let Some(outcome) = failure {
-            if let Some(task) = self.unqueue(attempt) {
-                self.end(attempt, task, Computed::ended(outcome), effects);
+            if let Some(task) = self.remove_queued(attempt) {
+                self.report_outcome(attempt, task, AttemptCompletion::without_process(outcome), effects);
             }
         } else if let Some(queued) = self.queue.iter_mut().find(|queued| queued.attempt == attempt) {
-            queued.waits = false;
+            queued.waits_for_inputs = false;
         } else {
-            // The attempt was cancelled or given back meanwhile.
-            effects.push(Effect::Release { attempt });
+            // The attempt was cancelled or recalled while its inputs were being fetched.
+            effects.push(AgentEffect::ReleaseInputs { attempt });
         }
     }
 
-    fn release(&mut self, attempt: AttemptId, effects: &mut Vec<Effect>) {
-        if self.with_files.remove(&attempt) {
-            effects.push(Effect::Release { attempt });
+    fn release_inputs(&mut self, attempt: AttemptId, effects: &mut Vec<AgentEffect>) {
+        if self.holding_inputs.remove(&attempt) {
+            effects.push(AgentEffect::ReleaseInputs { attempt });
         }
     }
 
-    fn on_recall(&mut self, attempt: AttemptId, effects: &mut Vec<Effect>) {
-        if self.ahead.contains_key(&attempt) {
+    fn on_recall(&mut self, attempt: AttemptId, effects: &mut Vec<AgentEffect>) {
+        if self.awaiting_slot.contains_key(&attempt) {
             self.recalled.insert(attempt);
-            return effects.push(Effect::Withdraw { attempt });
+            return effects.push(AgentEffect::Withdraw { attempt });
         }
-        let had_waited = self.unqueue(attempt).is_some();
-        if had_waited {
-            self.release(attempt, effects);
+        let was_withdrawn = self.remove_queued(attempt).is_some();
+        if was_withdrawn {
+            self.release_inputs(attempt, effects);
         }
-        effects.push(answer_to_recall(attempt, had_waited));
+        effects.push(recall_reply(attempt, was_withdrawn));
     }
 
-    fn on_withdrawn(&mut self, attempt: AttemptId, had_waited: bool, effects: &mut Vec<Effect>) {
-        if had_waited {
-            self.ahead.remove(&attempt);
-            self.release(attempt, effects);
+    fn on_withdraw_reply(&mut self, attempt: AttemptId, was_withdrawn: bool, effects: &mut Vec<AgentEffect>) {
+        if was_withdrawn {
+            self.awaiting_slot.remove(&attempt);
+            self.release_inputs(attempt, effects);
         }
         if self.recalled.remove(&attempt) {
-            effects.push(answer_to_recall(attempt, had_waited));
-        } else if let Some(task) = self.ahead.remove(&attempt) {
-            // A manager that takes over is told that this command runs. It starts again what hadn't begun.
-            self.add_running(attempt, task, Kind::Command);
+            effects.push(recall_reply(attempt, was_withdrawn));
+        } else if let Some(task) = self.awaiting_slot.remove(&attempt) {
+            // The withdrawal was caused by a takeover, but the command had already started. Tracking it as running lets
+            // the new manager adopt it.
+            self.add_running(attempt, task, AttemptKind::Command);
         }
     }
 
-    fn on_cancel(&mut self, attempt: AttemptId, effects: &mut Vec<Effect>) {
-        if let Some(task) = self.unqueue(attempt) {
-            self.end(attempt, task, Computed::Cancelled, effects);
-        } else if self.has_begun(attempt) {
+    fn on_cancel(&mut self, attempt: AttemptId, effects: &mut Vec<AgentEffect>) {
+        if let Some(task) = self.remove_queued(attempt) {
+            self.report_outcome(attempt, task, AttemptCompletion::Cancelled, effects);
+        } else if self.is_dispatched(attempt) {
             self.stop(attempt, effects);
         }
     }
 
-    /// Returns true if an attempt runs or may begin at any moment.
-    fn has_begun(&self, attempt: AttemptId) -> bool {
-        self.running.contains_key(&attempt) || self.ahead.contains_key(&attempt)
+    /// Returns true if an attempt is running or may start at any moment.
+    fn is_dispatched(&self, attempt: AttemptId) -> bool {
+        self.running.contains_key(&attempt) || self.awaiting_slot.contains_key(&attempt)
     }
 
-    fn stop(&mut self, attempt: AttemptId, effects: &mut Vec<Effect>) {
-        if self.stopped.insert(attempt) {
-            effects.push(Effect::Stop { attempt });
+    fn stop(&mut self, attempt: AttemptId, effects: &mut Vec<AgentEffect>) {
+        if self.stopping.insert(attempt) {
+            effects.push(AgentEffect::Stop { attempt });
         }
     }
 
-    /// Removes an attempt that hasn't begun from the queue and returns its task.
-    fn unqueue(&mut self, attempt: AttemptId) -> Option<TaskId> {
-        let place = self.queue.iter().position(|queued| queued.attempt == attempt)?;
-        self.queue.remove(place).map(|queued| queued.task)
+    /// Removes an attempt from the queue and returns its task, or `None` if the attempt is not queued.
+    fn remove_queued(&mut self, attempt: AttemptId) -> Option<TaskId> {
+        let index = self.queue.iter().position(|queued| queued.attempt == attempt)?;
+        self.queue.remove(index).map(|queued| queued.task)
     }
 
-    fn on_computed(&mut self, attempt: AttemptId, end: Computed, effects: &mut Vec<Effect>) {
-        let run = self.running.remove(&attempt);
-        if let Some(run) = run {
-            self.kinds[run.kind as usize] -= 1;
+    fn on_finished(&mut self, attempt: AttemptId, completion: AttemptCompletion, effects: &mut Vec<AgentEffect>) {
+        let running = self.running.remove(&attempt);
+        if let Some(running) = running {
+            self.running_by_kind[running.kind as usize] -= 1;
         }
-        let task = run.map(|run| run.task).or_else(|| self.ahead.remove(&attempt));
+        let task = running.map(|running| running.task).or_else(|| self.awaiting_slot.remove(&attempt));
         let Some(task) = task else { return };
-        self.stopped.remove(&attempt);
-        self.ready.remove(&attempt);
-        match &end {
-            Computed::Completed { compute, .. } => self.compute = (self.compute * 3 + *compute) / 4,
-            Computed::Ended { process: Some(process), .. } if !self.services.contains(&task.job) => {
-                self.command = (self.command * 3 + Duration::from_micros(process.wall_us)) / 4;
+        self.stopping.remove(&attempt);
+        self.ready_replicas.remove(&attempt);
+        match &completion {
+            AttemptCompletion::KernelSucceeded { compute_time, .. } => {
+                self.average_kernel_time = (self.average_kernel_time * 3 + *compute_time) / 4;
+            }
+            AttemptCompletion::CommandFinished { process: Some(process), .. }
+                if !self.service_jobs.contains(&task.job) =>
+            {
+                self.average_command_time =
+                    (self.average_command_time * 3 + Duration::from_micros(process.wall_us)) / 4;
             }
             _ => {}
         }
         if self.forgotten.remove(&attempt) {
-            return self.release(attempt, effects);
+            return self.release_inputs(attempt, effects);
         }
-        self.end(attempt, task, end, effects);
+        self.report_outcome(attempt, task, completion, effects);
     }
 
-    fn end(&mut self, attempt: AttemptId, task: TaskId, end: Computed, effects: &mut Vec<Effect>) {
-        let finished = |outcome| ToManager::Finished { attempt, outcome, process: None };
-        let (result, outcome, follows) = match end {
-            Computed::Completed { result, crc, compute } => {
+    /// Sends an attempt's outcome to the manager, and retains it until it is acknowledged.
+    fn report_outcome(
+        &mut self,
+        attempt: AttemptId,
+        task: TaskId,
+        completion: AttemptCompletion,
+        effects: &mut Vec<AgentEffect>,
+    ) {
+        let finished_message = |outcome| ToManager::Finished { attempt, outcome, process: None };
+        let (result, outcome, has_stream_data) = match completion {
+            AttemptCompletion::KernelSucceeded { result, crc, compute_time } => {
                 let bytes = result.len() as u64;
-                let compute_us = (compute.as_micros() as u64).max(1);
-                (result, finished(Outcome::Completed(ResultSummary { bytes, crc, compute_us })), true)
+                let compute_us = (compute_time.as_micros() as u64).max(1);
+                (result, finished_message(AttemptOutcome::Completed(ResultSummary { bytes, crc, compute_us })), true)
             }
-            Computed::Failed { reason } => (Bytes::new(), finished(Outcome::failed(reason)), false),
-            // The outcome follows the last byte of the output, if there was any.
-            Computed::Ended { outcome, process, bytes } => {
-                (Bytes::new(), ToManager::Finished { attempt, outcome, process }, bytes > 0)
+            AttemptCompletion::Failed { reason } => {
+                (Bytes::new(), finished_message(AttemptOutcome::failed(reason)), false)
             }
-            Computed::Cancelled => (Bytes::new(), finished(Outcome::Cancelled), false),
+            // If the command streamed any output, the outcome must be sent after the last byte.
+            AttemptCompletion::CommandFinished { outcome, process, streamed_bytes } => {
+                (Bytes::new(), ToManager::Finished { attempt, outcome, process }, streamed_bytes > 0)
+            }
+            AttemptCompletion::Cancelled => (Bytes::new(), finished_message(AttemptOutcome::Cancelled), false),
         };
-        effects.push(match follows {
-            true => Effect::SendResult { attempt, result: result.clone(), then: outcome.clone() },
-            false => Effect::Send(outcome.clone()),
+        effects.push(match has_stream_data {
+            true => AgentEffect::SendResult { attempt, result: result.clone(), outcome: outcome.clone() },
+            false => AgentEffect::Send(outcome.clone()),
         });
         self.unacknowledged_bytes += result.len() as u64;
-        self.unacknowledged.insert(attempt, Unacknowledged { task, result, outcome });
-        self.release(attempt, effects);
+        self.unacknowledged.insert(attempt, FinishedAttempt { task, result, outcome });
+        self.release_inputs(attempt, effects);
     }
 
-    fn forget_outcome(&mut self, attempt: AttemptId) {
+    fn discard_outcome(&mut self, attempt: AttemptId) {
         self.notices.remove(&attempt);
-        if let Some(ended) = self.unacknowledged.remove(&attempt) {
-            self.unacknowledged_bytes -= ended.result.len() as u64;
+        if let Some(finished) = self.unacknowledged.remove(&attempt) {
+            self.unacknowledged_bytes -= finished.result.len() as u64;
         }
     }
 
-    fn on_tick(&mut self, now: Timestamp, effects: &mut Vec<Effect>) {
-        let slept = now.since(self.last_tick) > MAX_TICK * 2;
-        self.last_tick = now;
-        // After a sleep of its own the agent first reads what arrived meanwhile: the next tick judges.
-        if !slept && !self.lease.is_zero() && now.since(self.last_heard) >= self.lease {
-            self.exit(Exit::LeaseOver, effects);
+    fn on_tick(&mut self, now: Timestamp, effects: &mut Vec<AgentEffect>) {
+        let was_suspended = now.since(self.last_tick_at) > MAX_TICK_INTERVAL * 2;
+        self.last_tick_at = now;
+        // After a suspension, acknowledgments may still be waiting to be read, so defer the lease check to the next
+        // tick.
+        if !was_suspended && !self.lease.is_zero() && now.since(self.lease_renewed_at) >= self.lease {
+            self.exit(AgentExitReason::LeaseExpired, effects);
         }
     }
 
-    /// Returns when the lease began anew, and how long the agent works on from then. 0: as long as its channel is there.
+    /// Returns the time of the last lease renewal and the lease duration.
+    ///
+    /// A duration of zero means that the lease does not expire while the agent is connected.
     pub fn lease(&self) -> (Timestamp, Duration) {
-        (self.last_heard, self.lease)
+        (self.lease_renewed_at, self.lease)
     }
 
-    /// Returns true if commands run or are about to run in all slots and more wait for each. News of those that end can wait then.
-    pub fn has_plenty(&self) -> bool {
-        let slots = self.room as usize;
-        self.kinds[Kind::Command as usize] + self.ahead.len() >= slots && self.queue.len() >= slots * PLENTY
+    /// Returns true if commands occupy all slots and many more attempts are queued.
+    ///
+    /// In that state, reports of finished attempts can be delayed without leaving a slot idle.
+    pub fn has_deep_queue(&self) -> bool {
+        let slots = self.capacity as usize;
+        self.running_by_kind[AttemptKind::Command as usize] + self.awaiting_slot.len() >= slots
+            && self.queue.len() >= slots * DEEP_QUEUE_PER_SLOT
     }
 
-    /// Returns the number of running attempts that take a slot.
-    pub fn running(&self) -> usize {
-        self.running.len() - self.kinds[Kind::Replica as usize]
+    /// Returns the number of running attempts, excluding service replicas.
+    pub fn running_count(&self) -> usize {
+        self.running.len() - self.running_by_kind[AttemptKind::Replica as usize]
     }
 
-    /// Returns the number of outcomes that the manager hasn't acknowledged.
-    pub fn unacknowledged(&self) -> usize {
+    /// Returns the number of outcomes that the manager has not acknowledged.
+    pub fn unacknowledged_count(&self) -> usize {
         self.unacknowledged.len()
     }
 }
 
-/// Returns true if a manager ignores this notice until it has adopted the attempt.
-fn needs_adoption(notice: &ToManager) -> bool {
-    matches!(notice, ToManager::Kept(_))
+/// Returns true if a manager ignores `notice` until it has adopted the attempt.
+fn requires_adoption(notice: &ToManager) -> bool {
+    matches!(notice, ToManager::FilesRetained(_))
 }
 
-fn answer_to_recall(attempt: AttemptId, had_waited: bool) -> Effect {
-    Effect::Send(if had_waited { ToManager::Recalled { attempt } } else { ToManager::AlreadyStarted { attempt } })
+fn recall_reply(attempt: AttemptId, was_withdrawn: bool) -> AgentEffect {
+    AgentEffect::Send(if was_withdrawn {
+        ToManager::Recalled { attempt }
+    } else {
+        ToManager::AlreadyStarted { attempt }
+    })
 }
 
 #[cfg(test)]

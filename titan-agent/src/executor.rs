@@ -1,60 +1,61 @@
-//! What the executors of kernels and commands share: the events by which they report on their attempts.
+//! The events through which the kernel and command executors report on their attempts.
 
 use std::sync::Arc;
 
 use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::ToManager;
-use titan_proto::service::Endpoint;
+use titan_proto::service::ServiceEndpoint;
 
-use crate::core::Computed;
-use crate::crew::Backlog;
+use crate::core::AttemptCompletion;
+use crate::slot_pool::SlotBacklog;
 
-/// Failure reason of a task whose job was not prepared for its executor.
+/// The failure reason for a task whose job is not registered with its executor.
 pub(crate) const UNKNOWN_JOB: &str = "the agent did not receive the job specification";
 
-/// An event from an attempt's thread.
+/// An event from the thread that runs an attempt.
 pub(crate) enum AttemptEvent {
-    /// The attempt begins, after it has waited for a slot.
-    Begun,
-    /// The task has written something.
-    Wrote(Vec<u8>),
-    /// A message for the manager.
-    Message(ToManager),
-    /// The next part of a checkpoint.
+    /// The attempt has started after waiting for a slot.
+    Started,
+    /// The next chunk of the attempt's output stream.
+    Output(Vec<u8>),
+    /// A notice to forward to the manager.
+    Notice(ToManager),
+    /// The next chunk of a checkpoint.
     CheckpointData(Vec<u8>),
-    /// The end of a checkpoint, with its length and CRC-32 if it is complete.
+    /// The end of a checkpoint, with its length and CRC-32, or `None` if it is incomplete.
     CheckpointEnd(TaskId, Option<(u64, u32)>),
-    /// A replica of a service is ready at that place.
-    Ready(Endpoint),
-    /// A replica has written something for its log.
-    Said(TaskId, Vec<u8>),
-    /// The attempt has ended.
-    Ended(Computed),
+    /// A service replica is ready at this endpoint.
+    ReplicaReady(ServiceEndpoint),
+    /// Log output of a service replica.
+    ServiceLog(TaskId, Vec<u8>),
+    /// The attempt has finished.
+    Finished(AttemptCompletion),
 }
 
-/// Receives the events of attempts, on their threads.
-pub(crate) trait Listener: Send + Sync {
-    /// Events arrive in order. With `can_wait`, the event may be batched with later ones.
-    fn hear(&self, attempt: AttemptId, event: AttemptEvent, can_wait: bool);
+/// Receives the events of attempts. Called on the threads that run the attempts.
+pub(crate) trait AttemptListener: Send + Sync {
+    /// Delivers an event, preserving order. If `can_delay` is set, the event may be batched with later ones.
+    fn on_event(&self, attempt: AttemptId, event: AttemptEvent, can_delay: bool);
 }
 
-/// Sends the events of one attempt to the listener.
+/// Sends the events of one attempt to an [`AttemptListener`].
 #[derive(Clone)]
 pub(crate) struct AttemptReporter {
     pub(crate) attempt: AttemptId,
-    pub(crate) listener: Arc<dyn Listener>,
-    pub(crate) backlog: Backlog,
+    pub(crate) listener: Arc<dyn AttemptListener>,
+    pub(crate) backlog: SlotBacklog,
 }
 
 impl AttemptReporter {
-    /// An event that `can_wait` is batched only while other attempts wait for slots.
-    pub(crate) fn report(&self, event: AttemptEvent, can_wait: bool) {
-        self.listener.hear(self.attempt, event, can_wait && self.backlog.has_more());
+    /// Reports an event. Even if `can_delay` is set, the event is only delayed while other attempts are waiting for
+    /// slots.
+    pub(crate) fn report(&self, event: AttemptEvent, can_delay: bool) {
+        self.listener.on_event(self.attempt, event, can_delay && self.backlog.has_queued_work());
     }
 }
 
-/// Returns the message for a task that took longer than it may.
-pub(crate) fn timed_out(timeout_ms: u64) -> String {
+/// Formats the failure reason for a task that exceeded its timeout.
+pub(crate) fn timeout_message(timeout_ms: u64) -> String {
     match timeout_ms.is_multiple_of(1_000) {
         true => format!("timed out after {}s", timeout_ms / 1_000),
         false => format!("timed out after {timeout_ms}ms"),

@@ -1,5 +1,7 @@
-//! Fault injection for tests. Debug builds read a comma-separated list of faults from [`VARIABLE`]; release builds ignore it.
-//! CONTRIBUTING.md has the syntax.
+//! Fault injection for tests.
+//!
+//! Debug builds read a comma-separated list of faults from [`VARIABLE`]; release builds ignore it. See CONTRIBUTING.md
+//! for the syntax.
 
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -9,64 +11,71 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kernels::{Cancel, ComputeError};
+use kernels::{CancelFlag, ComputeError};
 
 /// The environment variable that lists the faults.
 pub const VARIABLE: &str = "TITAN_TEST_FAULTS";
 /// Interval at which a blocked task or thread checks its condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-static FAULTS: LazyLock<Vec<Fault>> = LazyLock::new(|| {
+static FAULTS: LazyLock<Vec<FaultSpec>> = LazyLock::new(|| {
     let text = std::env::var(VARIABLE).unwrap_or_default();
     let faults = text.split(',').filter(|fault| !fault.is_empty());
-    faults.map(|fault| parse(fault).unwrap_or_else(|| panic!("{VARIABLE}: invalid fault '{fault}'"))).collect()
+    faults.map(|fault| parse_fault(fault).unwrap_or_else(|| panic!("{VARIABLE}: invalid fault '{fault}'"))).collect()
 });
 
-/// A fault that blocks does so until the file `until` exists.
-enum Fault {
-    Block { tasks: RangeInclusive<u32>, until: PathBuf },
-    BlockAfter { count: u32, started: AtomicU32, until: PathBuf },
+/// A fault to inject. The blocking variants wait until `release_file` exists.
+enum FaultSpec {
+    Block { tasks: RangeInclusive<u32>, release_file: PathBuf },
+    BlockAfter { count: u32, started_count: AtomicU32, release_file: PathBuf },
     Slow { delay: Duration },
     Panic { task: u32 },
-    PanicBeside { task: u32 },
+    PanicInOtherThread { task: u32 },
     Abort { task: u32 },
-    BlockThread { name: String, until: PathBuf },
-    PanicThread { name: String, trigger: PathBuf },
+    BlockThread { name: String, release_file: PathBuf },
+    PanicThread { name: String, trigger_file: PathBuf },
 }
 
-fn active() -> &'static [Fault] {
+fn active_faults() -> &'static [FaultSpec] {
     if cfg!(debug_assertions) { &FAULTS } else { &[] }
 }
 
-/// Injects the faults of a kernel task that is about to be computed. Fails if the task is cancelled meanwhile.
-pub(crate) fn before_task(index: u32, cancel: &Cancel) -> Result<(), ComputeError> {
-    for fault in active() {
+/// Injects the faults that apply to a kernel task, just before it runs. Returns an error if the task is cancelled while
+/// blocked.
+pub(crate) fn inject_before_task(index: u32, cancel: &CancelFlag) -> Result<(), ComputeError> {
+    for fault in active_faults() {
         match fault {
-            Fault::Block { tasks, until } if tasks.contains(&index) => wait(cancel, || until.exists())?,
-            Fault::BlockAfter { count, started, until } if started.fetch_add(1, Ordering::Relaxed) >= *count => {
-                wait(cancel, || until.exists())?;
+            FaultSpec::Block { tasks, release_file } if tasks.contains(&index) => {
+                wait_until(cancel, || release_file.exists())?;
             }
-            Fault::Slow { delay } => sleep(cancel, *delay)?,
-            Fault::Panic { task } if *task == index => panic!("told to panic at task {index}"),
-            Fault::PanicBeside { task } if *task == index => {
-                let other = thread::Builder::new().name("beside".to_owned());
-                let panicked = other.spawn(move || panic!("told to panic beside task {index}"));
-                let _ = panicked.map(thread::JoinHandle::join);
+            FaultSpec::BlockAfter { count, started_count, release_file }
+                if started_count.fetch_add(1, Ordering::Relaxed) >= *count =>
+            {
+                wait_until(cancel, || release_file.exists())?;
             }
-            Fault::Abort { task } if *task == index => process::abort(),
+            FaultSpec::Slow { delay } => sleep(cancel, *delay)?,
+            FaultSpec::Panic { task } if *task == index => panic!("told to panic at task {index}"),
+            FaultSpec::PanicInOtherThread { task } if *task == index => {
+                let builder = thread::Builder::new().name("beside".to_owned());
+                let handle = builder.spawn(move || panic!("told to panic beside task {index}"));
+                let _ = handle.map(thread::JoinHandle::join);
+            }
+            FaultSpec::Abort { task } if *task == index => process::abort(),
             _ => {}
         }
     }
     Ok(())
 }
 
-/// Injects the faults of the calling thread. Long-lived threads call this in their loops.
-pub fn checkpoint() {
+/// Injects the faults that apply to the current thread. Long-lived threads call this on each iteration of their loop.
+pub fn inject_in_thread() {
     let is_current = |name: &str| thread::current().name() == Some(name);
-    for fault in active() {
+    for fault in active_faults() {
         match fault {
-            Fault::BlockThread { name, until } if is_current(name) => drop(wait(&Cancel::default(), || until.exists())),
-            Fault::PanicThread { name, trigger } if is_current(name) && trigger.exists() => {
+            FaultSpec::BlockThread { name, release_file } if is_current(name) => {
+                drop(wait_until(&CancelFlag::default(), || release_file.exists()));
+            }
+            FaultSpec::PanicThread { name, trigger_file } if is_current(name) && trigger_file.exists() => {
                 panic!("told to panic in thread {name}")
             }
             _ => {}
@@ -74,21 +83,25 @@ pub fn checkpoint() {
     }
 }
 
-fn parse(text: &str) -> Option<Fault> {
+fn parse_fault(text: &str) -> Option<FaultSpec> {
     let mut fields = text.splitn(3, ':');
     let kind = fields.next()?;
-    let subject = fields.next()?;
-    // The empty path never exists.
+    let argument = fields.next()?;
+    // Without a file name, the path is empty and therefore never exists.
     let file = PathBuf::from(fields.next().unwrap_or_default());
     Some(match kind {
-        "block" => Fault::Block { tasks: parse_tasks(subject)?, until: file },
-        "block-after" => Fault::BlockAfter { count: subject.parse().ok()?, started: AtomicU32::new(0), until: file },
-        "slow" => Fault::Slow { delay: Duration::from_millis(subject.parse().ok()?) },
-        "panic" => Fault::Panic { task: subject.parse().ok()? },
-        "beside" => Fault::PanicBeside { task: subject.parse().ok()? },
-        "abort" => Fault::Abort { task: subject.parse().ok()? },
-        "block-thread" => Fault::BlockThread { name: subject.to_owned(), until: file },
-        "panic-thread" => Fault::PanicThread { name: subject.to_owned(), trigger: file },
+        "block" => FaultSpec::Block { tasks: parse_tasks(argument)?, release_file: file },
+        "block-after" => FaultSpec::BlockAfter {
+            count: argument.parse().ok()?,
+            started_count: AtomicU32::new(0),
+            release_file: file,
+        },
+        "slow" => FaultSpec::Slow { delay: Duration::from_millis(argument.parse().ok()?) },
+        "panic" => FaultSpec::Panic { task: argument.parse().ok()? },
+        "beside" => FaultSpec::PanicInOtherThread { task: argument.parse().ok()? },
+        "abort" => FaultSpec::Abort { task: argument.parse().ok()? },
+        "block-thread" => FaultSpec::BlockThread { name: argument.to_owned(), release_file: file },
+        "panic-thread" => FaultSpec::PanicThread { name: argument.to_owned(), trigger_file: file },
         _ => return None,
     })
 }
@@ -101,13 +114,13 @@ fn parse_tasks(text: &str) -> Option<RangeInclusive<u32>> {
     }
 }
 
-fn sleep(cancel: &Cancel, delay: Duration) -> Result<(), ComputeError> {
+fn sleep(cancel: &CancelFlag, delay: Duration) -> Result<(), ComputeError> {
     let start = Instant::now();
-    wait(cancel, || start.elapsed() >= delay)
+    wait_until(cancel, || start.elapsed() >= delay)
 }
 
-fn wait(cancel: &Cancel, is_over: impl Fn() -> bool) -> Result<(), ComputeError> {
-    while !is_over() {
+fn wait_until(cancel: &CancelFlag, condition: impl Fn() -> bool) -> Result<(), ComputeError> {
+    while !condition() {
         if cancel.is_set() {
             return Err(ComputeError::Cancelled);
         }

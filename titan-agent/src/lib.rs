@@ -1,50 +1,50 @@
-//! Library of the agent, the program on a host that runs tasks. It is the executable `titan-agent`, and a hidden subcommand of `titan`.
+//! The agent: the program that runs tasks on a host.
 //!
-//! It uses threads and blocking I/O, because an async runtime would make the executable larger.
+//! It ships both as the `titan-agent` executable and as a hidden subcommand of `titan`. It uses threads and blocking
+//! I/O, because an async runtime would make the executable larger.
 //!
 //! # Layers
-//! A module uses only those of earlier layers.
+//! Each module depends only on modules in earlier layers.
 //!
-//! 1. The process and its host:
-//!    - `version`: identifies the build; `variables`: the environment variables of the agent's own processes.
-//!    - [`addresses`]: where other hosts can reach this one; [`descriptors`]: the limit of open files; `poll`: waits for descriptors.
-//!    - [`own_folder`]: private directories; `suspension`: the time for which the agent was stopped.
-//!    - `panics`: catches or reports panics; [`faults`]: fault injection for tests.
-//! 2. Decisions, without threads, clocks or streams:
-//!    - [`admission`]: which manager the agent obeys.
-//!    - [`core`]: which attempts start and stop, and what the manager is told.
-//! 3. Resources: [`cache`]: the host cache; [`gpu`]: detects and assigns GPUs; `room`: how many tasks the host's limits allow.
-//! 4. [`files`]: inputs and outputs of commands; [`own_file`]: agents in the cache; `crew`: one thread per slot.
-//! 5. `scratch`: the agent's scratch directory; `venv`: Python environments; `executor`: the events of running attempts.
+//! 1. Process and host utilities: `version` (build IDs), `env_vars` (internal environment variables), [`addresses`] (IP
+//!    addresses), [`fd_limit`] (the open file limit), `poll`, [`private_dir`], `suspension` (time spent suspended),
+//!    `panics` and [`faults`] (fault injection).
+//! 2. Decision logic without I/O: [`admission`] decides which manager to accept, and [`core`] is the state machine that
+//!    starts and stops attempts.
+//! 3. Resources: [`cache`] (the host cache), [`gpu`] (GPU detection and assignment) and `capacity` (limits on
+//!    concurrent tasks).
+//! 4. [`files`] (inputs and outputs of commands), [`executable_cache`] (cached agents) and `slot_pool` (one thread per
+//!    slot).
+//! 5. `scratch` (the scratch directory), `venv` (Python environments) and `executor` (events of running attempts).
 //! 6. The executors: `compute` runs kernels, and `process` runs commands.
-//! 7. [`mod@serve`]: the program. It connects to a manager and carries out the decisions of the core.
+//! 7. [`mod@serve`]: the entry point and the event loop, which connects the state machine to a manager.
 
 #![forbid(unsafe_code)]
 
 pub mod addresses;
 pub mod admission;
 pub mod cache;
+mod capacity;
 mod compute;
 pub mod core;
-mod crew;
-pub mod descriptors;
+mod env_vars;
+pub mod executable_cache;
 mod executor;
 pub mod faults;
+pub mod fd_limit;
 pub mod files;
 pub mod gpu;
-pub mod own_file;
-pub mod own_folder;
 mod panics;
 mod poll;
+pub mod private_dir;
 mod process;
-mod room;
 mod scratch;
 pub mod serve;
+mod slot_pool;
 mod suspension;
-mod variables;
 mod venv;
 mod version;
 
 pub use compute::PRECOMPUTED_VARIABLE;
 pub use serve::main;
-pub use version::{SOURCE_HASH, build, kernels_hash};
+pub use version::{SOURCE_HASH, build_id, kernels_hash};

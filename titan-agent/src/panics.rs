@@ -1,50 +1,54 @@
-//! Handles panics of the agent's threads. A panic that is caught is the failure of the thread's current work. After any other panic
-//! somebody would wait for that thread for ever, so the whole agent ends: its watcher ends what it ran, and titan starts it afresh.
+//! Panic handling for the agent's threads.
+//!
+//! A panic inside [`catch`] only fails the thread's current work. Any other panic exits the process, because other
+//! threads could wait forever for the one that died. The watcher then kills the remaining tasks, and Titan starts a new
+//! agent.
 
 use std::any::Any;
 use std::cell::Cell;
 use std::panic::{self, AssertUnwindSafe};
 use std::process;
 
-/// Exit code that stands for a bug.
-const BUG: i32 = 70;
+/// Exit code for an internal error (`EX_SOFTWARE`).
+const BUG_EXIT_CODE: i32 = 70;
 
 thread_local! {
-    /// True while this thread's panics are caught.
-    static IS_CAUGHT: Cell<bool> = const { Cell::new(false) };
+    /// Whether the current thread is inside [`catch`].
+    static IS_CATCHING: Cell<bool> = const { Cell::new(false) };
 }
 
 /// The payload of a caught panic.
 #[derive(Debug, thiserror::Error)]
-#[error("{}", text(self.0.as_ref()))]
-pub(crate) struct Panic(Box<dyn Any + Send>);
+#[error("{}", panic_message(self.0.as_ref()))]
+pub(crate) struct CaughtPanic(Box<dyn Any + Send>);
 
-/// Runs `work`, and catches its panic.
-pub(crate) fn caught<T>(work: impl FnOnce() -> T) -> Result<T, Panic> {
-    let before = IS_CAUGHT.replace(true);
-    let done = panic::catch_unwind(AssertUnwindSafe(work));
-    IS_CAUGHT.set(before);
-    done.map_err(Panic)
+/// Runs `work`, and converts a panic into an error.
+pub(crate) fn catch<T>(work: impl FnOnce() -> T) -> Result<T, CaughtPanic> {
+    let was_catching = IS_CATCHING.replace(true);
+    let result = panic::catch_unwind(AssertUnwindSafe(work));
+    IS_CATCHING.set(was_catching);
+    result.map_err(CaughtPanic)
 }
 
-/// Makes each panic that isn't caught end this process. A caught one prints nothing, since on stderr it would look
-/// like the agent's last words.
-pub(crate) fn end_process() {
-    let others = panic::take_hook();
-    panic::set_hook(Box::new(move |panic| {
-        if !IS_CAUGHT.get() {
-            others(panic);
-            // Titan reports the last words of an agent.
-            let place = panic.location().map(|place| format!(" at {place}")).unwrap_or_default();
-            eprintln!("titan-agent: internal error (a bug in Titan): {}{place}", text(panic.payload()));
-            process::exit(BUG);
+/// Installs a panic hook that exits the process on any panic outside [`catch`].
+///
+/// Caught panics print nothing, because a message on stderr could be mistaken for the reason why the agent exited.
+pub(crate) fn install_exit_hook() {
+    let previous_hook = panic::take_hook();
+    panic::set_hook(Box::new(move |info| {
+        if !IS_CATCHING.get() {
+            previous_hook(info);
+            // Titan shows the end of an agent's stderr to the user, so finish with a one-line summary.
+            let location = info.location().map(|location| format!(" at {location}")).unwrap_or_default();
+            eprintln!("titan-agent: internal error (a bug in Titan): {}{location}", panic_message(info.payload()));
+            process::exit(BUG_EXIT_CODE);
         }
     }));
 }
 
-fn text(payload: &(dyn Any + Send)) -> &str {
-    let text = payload.downcast_ref::<String>().map(String::as_str);
-    text.or_else(|| payload.downcast_ref::<&str>().copied()).unwrap_or("no message")
+fn panic_message(payload: &(dyn Any + Send)) -> &str {
+    let message = payload.downcast_ref::<String>().map(String::as_str);
+    message.or_else(|| payload.downcast_ref::<&str>().copied()).unwrap_or("no message")
 }
 
 #[cfg(test)]
@@ -52,10 +56,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_panic_comes_to_what_it_said() {
-        assert_eq!(caught(|| 7).unwrap(), 7);
-        assert_eq!(caught::<()>(|| panic!("no {}", "way")).unwrap_err().to_string(), "no way");
-        assert!(caught(|| caught(|| panic!("inside")).is_err() && IS_CAUGHT.get()).unwrap());
-        assert!(!IS_CAUGHT.get());
+    fn catch_returns_panic_message_and_supports_nesting() {
+        assert_eq!(catch(|| 7).unwrap(), 7);
+        assert_eq!(catch::<()>(|| panic!("no {}", "way")).unwrap_err().to_string(), "no way");
+        assert!(catch(|| catch(|| panic!("inside")).is_err() && IS_CATCHING.get()).unwrap());
+        assert!(!IS_CATCHING.get());
     }
 }

@@ -1,12 +1,19 @@
-//! The agent's scratch directory, which holds its idle task directories and is removed when the agent exits. If the agent and its watcher
-//! were killed at once, by a batch system or a power failure, the next agent of the same user removes it.
+//! The agent's scratch directory, which holds idle task directories and is removed when the agent exits.
 //!
-//! Whoever removes it first moves the work of unfinished attempts to the kept files. So the names in it are all that this takes:
-//! `task-NAME.started` is a start marker, `sent-NAME` holds outputs that the manager has not acknowledged, `outside-NAME`
-//! holds what a task has written to `..`, and `batch` has the batch's key.
+//! If the agent and its watcher are both killed, for example by a batch system or a power failure, the same user's next
+//! agent removes the directory.
 //!
-//! While a task runs, its directory `task-NAME` is alone in a *private parent*, so that tasks do not share `..`. That is
-//! beside the scratch directory, so `../..` is not Titan's to delete.
+//! Before the directory is removed, the files of unfinished attempts are moved to the store of retained files. Because
+//! another process may do this, all required state is in the directory itself:
+//!
+//! - `task-NAME.started` is the start marker of an attempt.
+//! - `sent-NAME` holds outputs that the manager has not acknowledged.
+//! - `outside-NAME` holds files that a task wrote to `..`.
+//! - `batch` contains the batch's key.
+//!
+//! While a task runs, its directory `task-NAME` is the only entry of a *private parent*, so that tasks do not share
+//! `..`. Private parents are siblings of the scratch directory, so Titan never deletes files that a task writes to
+//! `../..`.
 
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
@@ -16,120 +23,128 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock};
 
 use titan_collections::SortedMap;
-use titan_platform::Medium;
-use titan_platform::fs::medium;
+use titan_platform::StorageMedium;
+use titan_platform::fs::storage_medium;
 use titan_platform::machine;
 use titan_platform::sync::lock;
 use titan_proto::id::AttemptId;
 
-use crate::cache::{self, remove};
-use crate::files::kept::{AttemptKey, KeptStore};
+use crate::cache::{self, force_remove};
+use crate::files::retained::{AttemptKey, RetainedFileStore};
 use crate::files::start_marker::changes_since;
-use crate::own_folder;
+use crate::private_dir;
 
 const TASK_PREFIX: &str = "task-";
 const SENT_PREFIX: &str = "sent-";
 const OUTSIDE_PREFIX: &str = "outside-";
 const KEY_FILE: &str = "batch";
-/// Beginning of the folders' names.
-const PREFIX: &str = "titan-scratch-";
+/// Name prefix of scratch directories.
+const SCRATCH_PREFIX: &str = "titan-scratch-";
 const PRIVATE_PARENT_PREFIX: &str = "titan-task-";
-/// Parent of the agent's second folder, for the case that the first is full.
-const SPARE_PARENT: &str = "/var/tmp";
+/// Parent of the fallback scratch directory.
+const FALLBACK_PARENT: &str = "/var/tmp";
 
-/// The agent's folder. It is made when it is needed, under a name that nobody else uses.
+/// The agent's scratch directory and its alternative locations. Each is created on demand, under a unique name.
 #[derive(Debug)]
 pub(crate) struct ScratchRoot {
     pub(crate) path: PathBuf,
-    /// A second folder, in case the first is full.
-    spare: PathBuf,
-    /// A directory in the host cache, for copies of projects that would otherwise be in memory, and its lock.
-    on_disk: (PathBuf, OnceLock<File>),
-    /// Last word of the folder's name.
-    pub(crate) word: String,
-    /// The folder, with a lock that says that somebody uses it.
-    used: OnceLock<File>,
+    /// The scratch directory to use if `path` is full.
+    fallback_path: PathBuf,
+    /// A scratch directory in the host cache, and its lock. It is used for project copies if `path` is memory-backed.
+    cache_dir: (PathBuf, OnceLock<File>),
+    /// The unique suffix of the directory names. It starts with the watcher's PID.
+    pub(crate) id: String,
+    /// A shared lock on `path`, which shows other agents that the directory is in use.
+    dir_lock: OnceLock<File>,
     /// The directories of outputs that the manager has not acknowledged.
-    sent: Mutex<SortedMap<AttemptId, PathBuf>>,
+    sent_dirs: Mutex<SortedMap<AttemptId, PathBuf>>,
     /// Private parents that are not in use. Creating one for each task would slow down short commands.
     idle_parents: Mutex<Vec<PathBuf>>,
 }
 
 impl ScratchRoot {
-    /// Chooses the folder whose name ends in that word, which nobody else uses.
-    pub(crate) fn named(word: &str) -> Self {
-        let name = format!("{PREFIX}{word}");
-        let spare = Path::new(SPARE_PARENT).join(&name);
+    /// Derives the scratch paths from `id`, which must be unique. Does not create any directory.
+    pub(crate) fn new(id: &str) -> Self {
+        let name = format!("{SCRATCH_PREFIX}{id}");
+        let fallback_path = Path::new(FALLBACK_PARENT).join(&name);
         Self {
-            on_disk: (cache::preferred().join(&name), OnceLock::new()),
+            cache_dir: (cache::preferred_dir().join(&name), OnceLock::new()),
             path: std::env::temp_dir().join(name),
-            spare,
-            word: word.to_owned(),
-            used: OnceLock::new(),
-            sent: Mutex::default(),
+            fallback_path,
+            id: id.to_owned(),
+            dir_lock: OnceLock::new(),
+            sent_dirs: Mutex::default(),
             idle_parents: Mutex::default(),
         }
     }
 
-    /// Returns the second folder, if nobody else can put something in its place.
-    pub(crate) fn spare(&self) -> Option<&Path> {
-        own_folder::is_safe_in(Path::new(SPARE_PARENT)).then_some(&self.spare)
+    /// Returns the fallback scratch directory, unless another user could replace it.
+    pub(crate) fn fallback_dir(&self) -> Option<&Path> {
+        private_dir::is_safe_parent(Path::new(FALLBACK_PARENT)).then_some(&self.fallback_path)
     }
 
-    /// Returns the scratch directory to use for a task. Copies of shared inputs avoid a `/tmp` in memory, unless `TMPDIR` asks for it.
-    pub(crate) fn parent_for(&self, has_shared_inputs: bool, key: u64) -> io::Result<&Path> {
-        let mut parent = self.folder()?;
-        let is_memory = || medium(parent) == Medium::Memory;
-        if has_shared_inputs && std::env::var_os("TMPDIR").is_none() && is_memory() {
-            let spare = || self.spare().filter(|spare| own_folder::make(spare).is_ok());
-            parent = self.in_cache().or_else(spare).unwrap_or(parent);
+    /// Creates and returns the scratch directory to use for a task.
+    ///
+    /// Shared inputs are not copied to a memory-backed `/tmp`, unless `TMPDIR` selects it explicitly.
+    pub(crate) fn root_for_task(&self, has_shared_inputs: bool, batch_key: u64) -> io::Result<&Path> {
+        let mut root = self.ensure_dir()?;
+        let is_memory_backed = || storage_medium(root) == StorageMedium::Memory;
+        if has_shared_inputs && std::env::var_os("TMPDIR").is_none() && is_memory_backed() {
+            let fallback = || self.fallback_dir().filter(|fallback| private_dir::ensure(fallback).is_ok());
+            root = self.ensure_cache_dir().or_else(fallback).unwrap_or(root);
         }
-        if !parent.join(KEY_FILE).exists() {
-            fs::write(parent.join(KEY_FILE), key.to_string())?;
+        if !root.join(KEY_FILE).exists() {
+            fs::write(root.join(KEY_FILE), batch_key.to_string())?;
         }
-        Ok(parent)
+        Ok(root)
     }
 
-    /// Creates the directory in the host cache, if that is on a local disk.
-    fn in_cache(&self) -> Option<&Path> {
-        let (path, used) = &self.on_disk;
-        path.parent().filter(|cache| own_folder::is_ours(cache) && medium(cache) == Medium::LocalDisk)?;
-        create_locked(path, used).ok().map(|()| &**path)
+    /// Creates the scratch directory in the host cache. Returns `None` unless the cache is on a local disk.
+    fn ensure_cache_dir(&self) -> Option<&Path> {
+        let (path, dir_lock) = &self.cache_dir;
+        path.parent()
+            .filter(|cache| private_dir::is_private(cache) && storage_medium(cache) == StorageMedium::LocalDisk)?;
+        create_locked(path, dir_lock).ok().map(|()| &**path)
     }
 
-    /// Registers a directory for the outputs that an attempt has sent.
-    pub(crate) fn add_sent(&self, root: &Path, key: AttemptKey) -> PathBuf {
+    /// Registers and returns the directory that holds an attempt's outputs until the manager acknowledges them.
+    pub(crate) fn register_sent_dir(&self, root: &Path, key: AttemptKey) -> PathBuf {
         let path = root.join(format!("{SENT_PREFIX}{key}"));
-        lock(&self.sent).insert(key.attempt, path.clone());
+        lock(&self.sent_dirs).insert(key.attempt, path.clone());
         path
     }
 
-    /// Returns the directory of an attempt's outputs, which the manager no longer needs.
-    pub(crate) fn take_sent(&self, attempt: AttemptId) -> Option<PathBuf> {
-        lock(&self.sent).remove(&attempt)
+    /// Unregisters an attempt's directory of sent outputs, and returns it for deletion.
+    pub(crate) fn take_sent_dir(&self, attempt: AttemptId) -> Option<PathBuf> {
+        lock(&self.sent_dirs).remove(&attempt)
     }
 
-    /// Marks all sent outputs for deletion, because the manager has ended the session on purpose.
-    pub(crate) fn discard_sent(&self) {
-        for root in self.roots().into_iter().filter(|root| own_folder::is_ours(root)) {
-            for (name, path) in names_in(root).filter(|(name, _)| name.starts_with(SENT_PREFIX)) {
-                fs::rename(&path, root.join(format!("discarded-{name}"))).unwrap_or_else(|_| remove(&path));
+    /// Marks all sent outputs for deletion, so that they are not retained. Called when the manager closes the session
+    /// deliberately.
+    pub(crate) fn discard_sent_dirs(&self) {
+        for root in self.roots().into_iter().filter(|root| private_dir::is_private(root)) {
+            for (name, path) in named_entries(root).filter(|(name, _)| name.starts_with(SENT_PREFIX)) {
+                fs::rename(&path, root.join(format!("discarded-{name}"))).unwrap_or_else(|_| force_remove(&path));
             }
         }
     }
 
     fn roots(&self) -> [&Path; 3] {
-        [&self.on_disk.0, &self.spare, &self.path]
+        [&self.cache_dir.0, &self.fallback_path, &self.path]
     }
 
-    /// Returns the path for a task directory, in an empty private parent beside `root`.
+    /// Returns the path for a task directory, in an empty private parent next to `root`.
     pub(crate) fn task_directory(&self, root: &Path, key: AttemptKey) -> io::Result<PathBuf> {
-        let idle = lock(&self.idle_parents).extract_if(.., |idle| idle.parent() == root.parent()).next();
-        let parent = idle.filter(|idle| own_folder::is_ours(idle)).map_or_else(|| self.create_parent(root), Ok)?;
+        let idle_parent =
+            lock(&self.idle_parents).extract_if(.., |idle_parent| idle_parent.parent() == root.parent()).next();
+        let parent = idle_parent
+            .filter(|idle_parent| private_dir::is_private(idle_parent))
+            .map_or_else(|| self.create_parent(root), Ok)?;
         Ok(parent.join(format!("{TASK_PREFIX}{key}")))
     }
 
-    /// Makes a private parent available to the next task. Returns false if the last one has left anything in it.
+    /// Makes a private parent available to the next task. Returns false if the previous task left files in it or
+    /// changed its permissions.
     pub(crate) fn recycle_parent(&self, parent: &Path) -> bool {
         let is_clean = fs::read_dir(parent).is_ok_and(|mut entries| entries.next().is_none())
             && fs::metadata(parent).is_ok_and(|metadata| metadata.mode() & 0o777 == 0o700);
@@ -139,9 +154,9 @@ impl ScratchRoot {
 
     fn create_parent(&self, root: &Path) -> io::Result<PathBuf> {
         loop {
-            // Other users can create names here too.
+            // Other users can create entries in the same directory, so the name must be unpredictable.
             let random = RandomState::new().hash_one(0) as u32;
-            let parent = root.with_file_name(format!("{PRIVATE_PARENT_PREFIX}{}-{random:x}", self.word));
+            let parent = root.with_file_name(format!("{PRIVATE_PARENT_PREFIX}{}-{random:x}", self.id));
             match fs::DirBuilder::new().mode(0o700).create(&parent) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
                 created => return created.map(|()| parent),
@@ -149,52 +164,52 @@ impl ScratchRoot {
         }
     }
 
-    /// Makes the folder if it isn't there, and returns it.
-    pub(crate) fn folder(&self) -> io::Result<&Path> {
-        create_locked(&self.path, &self.used).map(|()| &*self.path)
+    /// Creates and locks the primary scratch directory if necessary, and returns its path.
+    pub(crate) fn ensure_dir(&self) -> io::Result<&Path> {
+        create_locked(&self.path, &self.dir_lock).map(|()| &*self.path)
     }
 
-    /// Removes the folders of this user's agents that were killed together with the processes above them.
-    pub(crate) fn remove_left() {
-        for entry in [std::env::temp_dir(), cache::preferred()].iter().flat_map(fs::read_dir).flatten().flatten() {
+    /// Removes the scratch directories of the user's agents that were killed together with their watchers.
+    pub(crate) fn remove_abandoned() {
+        for entry in [std::env::temp_dir(), cache::preferred_dir()].iter().flat_map(fs::read_dir).flatten().flatten() {
             let name = entry.file_name();
-            let Some(word) = name.to_str().and_then(|name| name.strip_prefix(PREFIX)) else { continue };
-            // The word begins with the number of the process above the agent.
-            let is_over =
-                word.split('-').next().and_then(|pid| pid.parse().ok()).is_some_and(|pid| !machine::has_process(pid));
+            let Some(id) = name.to_str().and_then(|name| name.strip_prefix(SCRATCH_PREFIX)) else { continue };
+            // The ID starts with the watcher's PID.
+            let watcher_exited =
+                id.split('-').next().and_then(|pid| pid.parse().ok()).is_some_and(|pid| !machine::process_exists(pid));
             let path = entry.path();
-            // A process in another container isn't seen, but its lock is.
-            let is_free = || File::open(&path).is_ok_and(|folder| folder.try_lock().is_ok());
-            if is_over && own_folder::is_ours(&path) && is_free() {
-                Self::named(word).remove_all();
+            // The PID check cannot see processes in other containers, so check the directory's lock too.
+            let is_unlocked = || File::open(&path).is_ok_and(|dir| dir.try_lock().is_ok());
+            if watcher_exited && private_dir::is_private(&path) && is_unlocked() {
+                Self::new(id).remove_all();
             }
         }
     }
 
-    /// Keeps the work that is left in its directories, and removes them.
+    /// Retains the files of unfinished attempts, and then removes all scratch directories and private parents.
     pub(crate) fn remove_all(&self) {
-        let prefix = format!("{PRIVATE_PARENT_PREFIX}{}-", self.word);
+        let prefix = format!("{PRIVATE_PARENT_PREFIX}{}-", self.id);
         for root in self.roots() {
-            let siblings = root.parent().into_iter().flat_map(names_in);
-            let parents = siblings.filter(|(name, path)| name.starts_with(&prefix) && own_folder::is_ours(path));
+            let siblings = root.parent().into_iter().flat_map(named_entries);
+            let parents = siblings.filter(|(name, path)| name.starts_with(&prefix) && private_dir::is_private(path));
             let parents: Vec<PathBuf> = parents.map(|(_, path)| path).collect();
-            if own_folder::is_ours(root) {
-                keep_unfinished(root, &parents);
+            if private_dir::is_private(root) {
+                retain_unfinished(root, &parents);
             }
-            parents.iter().for_each(|parent| remove(parent));
-            remove(root);
+            parents.iter().for_each(|parent| force_remove(parent));
+            force_remove(root);
         }
     }
 }
 
 /// Creates a private directory, and locks it to show that it is in use.
-fn create_locked(path: &Path, used: &OnceLock<File>) -> io::Result<()> {
-    own_folder::make(path)?;
-    if used.get().is_none()
+fn create_locked(path: &Path, dir_lock: &OnceLock<File>) -> io::Result<()> {
+    private_dir::ensure(path)?;
+    if dir_lock.get().is_none()
         && let Ok(directory) = File::open(path)
         && directory.try_lock_shared().is_ok()
     {
-        let _ = used.set(directory);
+        let _ = dir_lock.set(directory);
     }
     Ok(())
 }
@@ -204,13 +219,17 @@ pub(crate) fn start_marker(root: &Path, task_directory: &Path) -> PathBuf {
     root.join(task_directory.file_name().unwrap_or_default()).with_added_extension("started")
 }
 
-fn names_in(directory: &Path) -> impl Iterator<Item = (String, PathBuf)> {
-    cache::children(directory).map(|path| (path.file_name().unwrap_or_default().to_string_lossy().into_owned(), path))
+fn named_entries(directory: &Path) -> impl Iterator<Item = (String, PathBuf)> {
+    cache::dir_entries(directory)
+        .map(|path| (path.file_name().unwrap_or_default().to_string_lossy().into_owned(), path))
 }
 
-/// Moves what a task has written to `..` into `outside/` in a new directory. Returns that, unless there is nothing.
+/// Moves the files that a task wrote to `..` into `outside-NAME/outside/` under `root`.
+///
+/// Returns the path of `outside-NAME`, or `None` if there are no such files.
 pub(crate) fn collect_outside_files(root: &Path, task_directory: &Path, key: AttemptKey) -> Option<PathBuf> {
-    let files: Vec<PathBuf> = cache::children(task_directory.parent()?).filter(|path| path != task_directory).collect();
+    let files: Vec<PathBuf> =
+        cache::dir_entries(task_directory.parent()?).filter(|path| path != task_directory).collect();
     let directory = (!files.is_empty()).then(|| root.join(format!("{OUTSIDE_PREFIX}{key}")))?;
     let outside = directory.join("outside");
     fs::create_dir_all(&outside).ok()?;
@@ -221,25 +240,29 @@ pub(crate) fn collect_outside_files(root: &Path, task_directory: &Path, key: Att
     Some(directory)
 }
 
-/// Lists the directories with the work of attempts.
-fn attempts_in(directory: &Path) -> impl Iterator<Item = (AttemptKey, PathBuf)> {
-    names_in(directory).filter_map(|(name, path)| {
+/// Lists the subdirectories of `directory` that belong to an attempt.
+fn attempt_dirs(directory: &Path) -> impl Iterator<Item = (AttemptKey, PathBuf)> {
+    named_entries(directory).filter_map(|(name, path)| {
         let name =
             [TASK_PREFIX, SENT_PREFIX, OUTSIDE_PREFIX].into_iter().find_map(|prefix| name.strip_prefix(prefix))?;
         Some((AttemptKey::parse(name)?, path))
     })
 }
 
-fn keep_unfinished(root: &Path, private_parents: &[PathBuf]) {
-    let Some(key) = fs::read_to_string(root.join(KEY_FILE)).ok().and_then(|key| key.parse().ok()) else { return };
-    let store = KeptStore::new(key);
-    let running: Vec<_> = private_parents.iter().flat_map(|parent| attempts_in(parent)).collect();
+/// Moves the files that unfinished attempts created or modified to the store of retained files.
+fn retain_unfinished(root: &Path, private_parents: &[PathBuf]) {
+    let Some(batch_key) = fs::read_to_string(root.join(KEY_FILE)).ok().and_then(|batch_key| batch_key.parse().ok())
+    else {
+        return;
+    };
+    let store = RetainedFileStore::new(batch_key);
+    let running: Vec<_> = private_parents.iter().flat_map(|parent| attempt_dirs(parent)).collect();
     for (attempt, directory) in &running {
         collect_outside_files(root, directory, *attempt);
     }
-    for (attempt, directory) in running.into_iter().chain(attempts_in(root)) {
+    for (attempt, directory) in running.into_iter().chain(attempt_dirs(root)) {
         let changes = changes_since(&start_marker(root, &directory), &directory);
-        if let Err(error) = store.keep(attempt, &directory, changes, |text| eprintln!("titan-agent: {text}")) {
+        if let Err(error) = store.retain(attempt, &directory, changes, |message| eprintln!("titan-agent: {message}")) {
             eprintln!("titan-agent: cannot keep the files of task {}: {error}", attempt.task);
         }
     }
@@ -250,14 +273,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_killed_agents_have_left_is_removed_and_what_is_used_stays() {
-        // No process has so high a number.
-        let [left, used] = ["left", "used"].map(|word| ScratchRoot::named(&format!("4194305-{word}")));
-        own_folder::make(&left.path).unwrap();
-        fs::write(left.path.join("file"), "x").unwrap();
-        used.folder().unwrap();
-        ScratchRoot::remove_left();
-        assert!(!left.path.exists() && used.path.exists());
-        used.remove_all();
+    fn remove_abandoned_skips_locked_directories() {
+        // This PID is above Linux's maximum, so the watchers appear to have exited.
+        let [abandoned, in_use] = ["left", "used"].map(|id| ScratchRoot::new(&format!("4194305-{id}")));
+        private_dir::ensure(&abandoned.path).unwrap();
+        fs::write(abandoned.path.join("file"), "x").unwrap();
+        in_use.ensure_dir().unwrap();
+        ScratchRoot::remove_abandoned();
+        assert!(!abandoned.path.exists() && in_use.path.exists());
+        in_use.remove_all();
     }
 }

@@ -1,58 +1,64 @@
-//! Measures the time for which the agent was stopped, as by `scontrol suspend`. Task timeouts leave it out.
+//! Measures how long the agent was suspended, for example by `scontrol suspend`, so that task timeouts can exclude that
+//! time.
 //!
-//! A process cannot observe SIGSTOP or a frozen cgroup, but it sees the gap between two regular ticks.
+//! A process cannot observe SIGSTOP or a frozen cgroup directly, so suspensions are inferred from gaps between regular
+//! ticks.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use titan_platform::sync::lock;
 
-/// A longer gap between two ticks is a suspension.
+/// Any longer gap between two ticks is treated as a suspension.
 const MAX_GAP: Duration = Duration::from_secs(1);
 
-static GAPS: Mutex<Gaps> = Mutex::new(Gaps { last_seen: None, total: Duration::ZERO });
+static TRACKER: Mutex<SuspensionTracker> =
+    Mutex::new(SuspensionTracker { last_observed_at: None, total_suspended: Duration::ZERO });
 
-struct Gaps {
+struct SuspensionTracker {
     /// `None` before the first tick.
-    last_seen: Option<Instant>,
-    total: Duration,
+    last_observed_at: Option<Instant>,
+    total_suspended: Duration,
 }
 
-impl Gaps {
-    fn total_at(&mut self, now: Instant) -> Duration {
-        if let Some(last_seen) = &mut self.last_seen {
-            let gap = now.saturating_duration_since(std::mem::replace(last_seen, now));
-            self.total += if gap > MAX_GAP { gap } else { Duration::ZERO };
+impl SuspensionTracker {
+    /// Records that the process is running at `now`, and returns the total time suspended so far.
+    fn observe(&mut self, now: Instant) -> Duration {
+        if let Some(last_observed_at) = &mut self.last_observed_at {
+            let gap = now.saturating_duration_since(std::mem::replace(last_observed_at, now));
+            self.total_suspended += if gap > MAX_GAP { gap } else { Duration::ZERO };
         }
-        self.total
+        self.total_suspended
     }
 }
 
-/// Must be called several times a second.
+/// Records that the process is running. Must be called several times per second.
 pub(crate) fn tick() {
-    let mut gaps = lock(&GAPS);
+    let mut tracker = lock(&TRACKER);
     let now = Instant::now();
-    gaps.total_at(now);
-    gaps.last_seen = Some(now);
+    tracker.observe(now);
+    tracker.last_observed_at = Some(now);
 }
 
-/// Measures time without the suspensions.
+/// A stopwatch that does not advance while the agent is suspended.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Stopwatch {
+pub(crate) struct SuspendAwareStopwatch {
     started_at: Instant,
-    suspended_before: Duration,
+    suspended_at_start: Duration,
 }
 
-impl Stopwatch {
+impl SuspendAwareStopwatch {
     pub(crate) fn start() -> Self {
-        let suspended_before = lock(&GAPS).total_at(Instant::now());
-        Self { started_at: Instant::now(), suspended_before }
+        let suspended_at_start = lock(&TRACKER).observe(Instant::now());
+        Self { started_at: Instant::now(), suspended_at_start }
     }
 
-    /// Returns when it shows this duration, unless another suspension follows.
-    pub(crate) fn reaches(&self, duration: Duration) -> Option<Instant> {
-        // After a suspension, the caller may run before the next tick.
-        let suspended = lock(&GAPS).total_at(Instant::now()) - self.suspended_before;
+    /// Returns the instant at which the stopwatch will reach `duration`, assuming no further suspension.
+    ///
+    /// Returns `None` on overflow.
+    pub(crate) fn deadline_for(&self, duration: Duration) -> Option<Instant> {
+        // Update the tracker here too, because after a suspension the caller may run before the next tick.
+        let suspended = lock(&TRACKER).observe(Instant::now()) - self.suspended_at_start;
         self.started_at.checked_add(duration.saturating_add(suspended))
     }
 }
@@ -62,11 +68,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_long_gaps_count_and_each_counts_once() {
+    fn long_gaps_are_counted_exactly_once() {
         let start = Instant::now();
-        let mut gaps = Gaps { last_seen: Some(start), total: Duration::ZERO };
+        let mut tracker = SuspensionTracker { last_observed_at: Some(start), total_suspended: Duration::ZERO };
         let totals =
-            [250, 1_000, 6_000, 6_000, 6_250].map(|ms| gaps.total_at(start + Duration::from_millis(ms)).as_millis());
+            [250, 1_000, 6_000, 6_000, 6_250].map(|ms| tracker.observe(start + Duration::from_millis(ms)).as_millis());
         assert_eq!(totals, [0, 0, 5_000, 5_000, 5_000]);
     }
 }

@@ -1,7 +1,8 @@
-//! Python environments in the host cache.
+//! Installs Python virtual environments in the host cache.
 //!
-//! `venvs/HASH` is an environment for one set of dependencies and one interpreter. `venvs/host-HASH` is a symlink to the one that
-//! a host uses for these dependencies: hosts that share a home directory may have different interpreters.
+//! `venvs/HASH` is the environment for one set of dependencies and one interpreter. `venvs/host-HASH` is a symlink to
+//! the environment that a given host uses for those dependencies. The indirection is needed because hosts that share a
+//! home directory may have different interpreters.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read, Seek};
@@ -14,25 +15,27 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, kill_process_group};
 use sha2::{Digest, Sha256};
 use titan_platform::fs::{anonymous_file, sync, sync_file_system};
-use titan_proto::command::SETUP_CHECK;
+use titan_proto::command::SETUP_STATUS_CHECK;
 use titan_proto::files::BlobId;
-use titan_proto::helper::{Python, Reply};
+use titan_proto::helper::{HelperReply, Python};
 
 use crate::cache;
-use crate::files::archive::Unpacker;
+use crate::files::archive::ArchiveUnpacker;
 
-const DIRECTORY: &str = "venvs";
-/// Marks an environment as complete. Its modification time is that of the last use.
-const COMPLETE: &str = ".titan-complete";
-/// Where an archive is unpacked. Its files are then renamed into place, because tasks may be using the environment.
-const STAGING: &str = ".titan-staging";
-/// Time without use after which an environment is deleted.
-const MAX_AGE: Duration = Duration::from_hours(30 * 24);
-/// Maximum number of lines of a failed command's output that are reported.
+const VENVS_DIR: &str = "venvs";
+/// A file that marks an environment as complete. Its modification time records the last use.
+const COMPLETE_MARKER: &str = ".titan-complete";
+/// The subdirectory into which an archive is unpacked. Its files are then renamed into place, because tasks may be
+/// using the environment.
+const STAGING_DIR: &str = ".titan-staging";
+/// An environment is deleted after it has been unused for this long.
+const MAX_UNUSED_AGE: Duration = Duration::from_hours(30 * 24);
+/// Maximum number of output lines that are reported when a script fails.
 const MAX_ERROR_LINES: usize = 5;
 
-/// Prints a line for each interpreter. The default one comes first, then the others from new to old.
-const FIND_PYTHONS: &str = r#"names="python3 python"
+/// A shell script that prints one line per Python interpreter: the default first, then the others from newest to
+/// oldest.
+const FIND_PYTHONS_SCRIPT: &str = r#"names="python3 python"
 minor=20
 while [ $minor -ge 8 ]; do names="$names python3.$minor"; minor=$((minor - 1)); done
 for python in $names "${XDG_DATA_HOME:-$HOME/.local/share}"/uv/python/cpython-*/bin/python3; do
@@ -43,98 +46,101 @@ machine = platform.machine() + ("_darwin" if sys.platform == "darwin" else "")
 print("titan-python", *sys.version_info[:3], machine, minor, os.path.realpath(sys.executable))' 2>/dev/null
 done
 true"#;
-/// Non-interactive shells often lack the directories that uv's installer uses.
-const FIND_UV: &str = r#"PATH="$PATH:$HOME/.local/bin:$HOME/.cargo/bin""#;
+/// Adds uv's install directories to `PATH`, because non-interactive shells often lack them.
+const ADD_UV_TO_PATH: &str = r#"PATH="$PATH:$HOME/.local/bin:$HOME/.cargo/bin""#;
 
-/// Returns the environment that was installed for a host.
+/// Returns the environment that was installed for `host` with the dependencies `key`, and marks it as used.
 pub(crate) fn find(key: BlobId, host: &str) -> Option<PathBuf> {
-    let links = cache::existing().map(|cache| cache.join(DIRECTORY).join(link_name(key, host)));
-    let venv = links.filter_map(|link| fs::canonicalize(link).ok()).find(|venv| venv.join(COMPLETE).exists())?;
-    let _ = fs::write(venv.join(COMPLETE), "\n");
+    let links = cache::existing_dirs().map(|cache| cache.join(VENVS_DIR).join(link_name(key, host)));
+    let venv = links.filter_map(|link| fs::canonicalize(link).ok()).find(|venv| venv.join(COMPLETE_MARKER).exists())?;
+    let _ = fs::write(venv.join(COMPLETE_MARKER), "\n");
     Some(venv)
 }
 
 fn link_name(key: BlobId, host: &str) -> String {
-    format!("host-{}", hash(key, host))
+    format!("host-{}", cache_key(key, host))
 }
 
-fn hash(key: BlobId, text: &str) -> String {
-    BlobId(Sha256::new().chain_update(key.0).chain_update(text).finalize().into()).to_string()[..24].to_owned()
+fn cache_key(key: BlobId, discriminator: &str) -> String {
+    BlobId(Sha256::new().chain_update(key.0).chain_update(discriminator).finalize().into()).to_string()[..24].to_owned()
 }
 
-/// Installs environments, one step per request.
+/// Installs virtual environments. Each method handles one helper request.
 #[derive(Default)]
-pub(crate) struct Installer {
-    /// The host's setup, which may be what makes Python available.
+pub(crate) struct VenvInstaller {
+    /// The host's setup script, which may be needed to make Python available.
     setup: Option<String>,
-    build: Option<Build>,
+    pending: Option<PendingVenv>,
 }
 
 /// An environment that is being installed or updated.
-struct Build {
+struct PendingVenv {
     path: PathBuf,
     site_packages: PathBuf,
-    links: Vec<String>,
-    /// The first error is reported when the environment is finished.
-    unpacker: io::Result<Unpacker>,
+    link_names: Vec<String>,
+    /// Holds the first unpacking error, if any, until [`VenvInstaller::finish`] reports it.
+    unpacker: io::Result<ArchiveUnpacker>,
     _lock: File,
 }
 
-impl Installer {
+impl VenvInstaller {
     pub(crate) fn find_pythons(&mut self, setup: Option<String>) -> io::Result<Vec<Python>> {
         self.setup = setup;
-        Ok(self.run(FIND_PYTHONS, &[])?.lines().filter_map(parse_python).collect())
+        Ok(self.run_script(FIND_PYTHONS_SCRIPT, &[])?.lines().filter_map(parse_python).collect())
     }
 
-    pub(crate) fn open(&mut self, key: BlobId, python: &Python, hosts: Vec<String>) -> io::Result<Reply> {
-        let directory = cache::subdirectory(DIRECTORY)?;
-        let path = directory.join(hash(key, &format!("{python:?}")));
-        let links: Vec<String> = hosts.into_iter().map(|host| link_name(key, &host)).collect();
-        // Hosts that share a home directory install it only once.
+    pub(crate) fn open(&mut self, key: BlobId, python: &Python, hosts: Vec<String>) -> io::Result<HelperReply> {
+        let directory = cache::create_subdirectory(VENVS_DIR)?;
+        let path = directory.join(cache_key(key, &format!("{python:?}")));
+        let link_names: Vec<String> = hosts.into_iter().map(|host| link_name(key, &host)).collect();
+        // The lock ensures that hosts that share a home directory install the environment only once.
         let lock = File::create(path.with_added_extension("lock"))?;
         lock.lock()?;
-        let reply = if path.join(COMPLETE).exists() {
-            publish(&path, &links)?;
-            Reply::Done
+        let reply = if path.join(COMPLETE_MARKER).exists() {
+            publish(&path, &link_names)?;
+            HelperReply::Done
         } else {
             remove_unused(&directory);
-            cache::remove(&path);
-            self.run(r#""$1" -m venv --without-pip "$2""#, &[Path::new(&python.executable), &path])?;
-            Reply::Missing { has_uv: self.run(&format!("{FIND_UV}; command -v uv"), &[]).is_ok() }
+            cache::force_remove(&path);
+            self.run_script(r#""$1" -m venv --without-pip "$2""#, &[Path::new(&python.executable), &path])?;
+            HelperReply::VenvMissing {
+                has_uv: self.run_script(&format!("{ADD_UV_TO_PATH}; command -v uv"), &[]).is_ok(),
+            }
         };
         let site_packages =
-            cache::children(&path.join("lib")).map(|it| it.join("site-packages")).find(|it| it.is_dir());
+            cache::dir_entries(&path.join("lib")).map(|dir| dir.join("site-packages")).find(|dir| dir.is_dir());
         let site_packages = site_packages.ok_or_else(|| io::Error::other("the environment has no site-packages"))?;
-        let staging = path.join(STAGING);
-        cache::remove(&staging);
-        let unpacker = fs::create_dir(&staging).map(|()| Unpacker::new(&staging));
-        self.build = Some(Build { path, site_packages, links, unpacker, _lock: lock });
+        let staging = path.join(STAGING_DIR);
+        cache::force_remove(&staging);
+        let unpacker = fs::create_dir(&staging).map(|()| ArchiveUnpacker::new(&staging));
+        self.pending = Some(PendingVenv { path, site_packages, link_names, unpacker, _lock: lock });
         Ok(reply)
     }
 
-    pub(crate) fn install_locked(&self, lock: &str) -> io::Result<()> {
-        let build = self.build.as_ref().ok_or_else(not_open)?;
-        fs::write(build.path.join("pylock.toml"), lock)?;
-        // A host without internet access has to fail quickly.
-        let install = r#"cd "$1" && UV_HTTP_RETRIES=${UV_HTTP_RETRIES:-1} uv pip install --quiet --python bin/python -r pylock.toml"#;
-        self.run(&format!("{FIND_UV}; {install}"), &[&build.path]).map(drop)
+    pub(crate) fn install_locked(&self, lockfile: &str) -> io::Result<()> {
+        let pending = self.pending.as_ref().ok_or_else(not_open_error)?;
+        fs::write(pending.path.join("pylock.toml"), lockfile)?;
+        // Limit retries so that a host without internet access fails quickly.
+        let install_script = r#"cd "$1" && UV_HTTP_RETRIES=${UV_HTTP_RETRIES:-1} uv pip install --quiet --python bin/python -r pylock.toml"#;
+        self.run_script(&format!("{ADD_UV_TO_PATH}; {install_script}"), &[&pending.path]).map(drop)
     }
 
-    pub(crate) fn unpack(&mut self, part: &[u8]) {
-        if let Some(Build { unpacker, .. }) = &mut self.build
-            && let Ok(Err(error)) = unpacker.as_mut().map(|unpacker| unpacker.push(part))
+    pub(crate) fn unpack(&mut self, chunk: &[u8]) {
+        if let Some(PendingVenv { unpacker, .. }) = &mut self.pending
+            && let Ok(Err(error)) = unpacker.as_mut().map(|unpacker| unpacker.push(chunk))
         {
             *unpacker = Err(error);
         }
     }
 
     pub(crate) fn finish(&mut self) -> io::Result<()> {
-        let Build { path, site_packages, links, unpacker, _lock: lock } = self.build.take().ok_or_else(not_open)?;
-        let staging = path.join(STAGING);
-        let is_cached = path.join(COMPLETE).exists();
-        let finish = || {
+        let PendingVenv { path, site_packages, link_names, unpacker, _lock: lock } =
+            self.pending.take().ok_or_else(not_open_error)?;
+        let staging = path.join(STAGING_DIR);
+        let is_cached = path.join(COMPLETE_MARKER).exists();
+        let install = || {
             unpacker?.finish()?;
-            let scripts: Vec<_> = cache::children(&staging.join("bin")).filter(|script| script.is_file()).collect();
+            let scripts: Vec<_> = cache::dir_entries(&staging.join("bin")).filter(|script| script.is_file()).collect();
             for script in &scripts {
                 fs::set_permissions(script, Permissions::from_mode(0o755))?;
                 fs::write(script, with_portable_shebang(&fs::read(script)?))?;
@@ -145,28 +151,28 @@ impl Installer {
             for script in &scripts {
                 fs::rename(script, path.join("bin").join(script.file_name().unwrap_or_default()))?;
             }
-            merge(&staging, &site_packages)?;
+            merge_into(&staging, &site_packages)?;
             if !is_cached {
                 sync_file_system(&path).unwrap_or_else(|| fsync_tree(&path).and_then(|()| sync(&lock)))?;
             }
-            publish(&path, &links)
+            publish(&path, &link_names)
         };
-        finish().inspect_err(|_| cache::remove(if is_cached { &staging } else { &path }))
+        install().inspect_err(|_| cache::force_remove(if is_cached { &staging } else { &path }))
     }
 
-    /// Runs a script after the host's setup, and returns its output.
-    fn run(&self, script: &str, arguments: &[&Path]) -> io::Result<String> {
-        // These are files and not pipes, which a background process of the setup would keep open.
-        let mut text = anonymous_file()?;
+    /// Runs the host's setup followed by `script`, and returns the combined stdout and stderr.
+    fn run_script(&self, script: &str, arguments: &[&Path]) -> io::Result<String> {
+        // Use files instead of pipes, because a background process of the setup script would keep a pipe open.
+        let mut script_file = anonymous_file()?;
         let mut output = anonymous_file()?;
         let setup = self.setup.as_deref().unwrap_or(":");
-        io::Write::write_all(&mut text, &[setup.as_bytes(), SETUP_CHECK, script.as_bytes()].concat())?;
-        text.rewind()?;
+        io::Write::write_all(&mut script_file, &[setup.as_bytes(), SETUP_STATUS_CHECK, script.as_bytes()].concat())?;
+        script_file.rewind()?;
         let mut shell = Command::new("/bin/sh");
-        // The script comes on stdin, since everybody on the host can read a command line.
+        // Pass the script on stdin, because any user on the host can read a command line.
         shell.args(["-c", r#"titan_script=$(cat); exec </dev/null; eval "$titan_script""#, "setup"]).args(arguments);
         let mut child = shell
-            .stdin(text)
+            .stdin(script_file)
             .stdout(output.try_clone()?)
             .stderr(Stdio::from(output.try_clone()?))
             .process_group(0)
@@ -175,80 +181,84 @@ impl Installer {
         let _ = kill_process_group(Pid::from_child(&child), Signal::KILL);
         let mut bytes = Vec::new();
         output.rewind().and_then(|()| output.read_to_end(&mut bytes))?;
-        let printed = String::from_utf8_lossy(&bytes).into_owned();
-        let lines: Vec<&str> = printed.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
-        let last = lines[lines.len().saturating_sub(MAX_ERROR_LINES)..].join(" / ");
-        if status.success() { Ok(printed) } else { Err(io::Error::other(format!("{last} ({status})"))) }
+        let output_text = String::from_utf8_lossy(&bytes).into_owned();
+        let lines: Vec<&str> = output_text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
+        let last_lines = lines[lines.len().saturating_sub(MAX_ERROR_LINES)..].join(" / ");
+        if status.success() { Ok(output_text) } else { Err(io::Error::other(format!("{last_lines} ({status})"))) }
     }
 }
 
-/// Moves a file or a directory. An existing directory keeps its other files.
-fn merge(from: &Path, to: &Path) -> io::Result<()> {
+/// Moves a file or directory to `to`. If both are directories, their contents are merged recursively.
+fn merge_into(from: &Path, to: &Path) -> io::Result<()> {
     if from.is_symlink() || !from.is_dir() || !to.is_dir() {
         return fs::rename(from, to);
     }
     for entry in fs::read_dir(from)?.collect::<io::Result<Vec<_>>>()? {
-        merge(&entry.path(), &to.join(entry.file_name()))?;
+        merge_into(&entry.path(), &to.join(entry.file_name()))?;
     }
     fs::remove_dir(from)
 }
 
-/// Calls `fsync` on everything below a path, without following symlinks.
+/// Calls `fsync` on `path` and everything under it, without following symlinks.
 fn fsync_tree(path: &Path) -> io::Result<()> {
     if path.is_symlink() {
         return Ok(());
     }
-    cache::children(path).try_for_each(|child| fsync_tree(&child))?;
+    cache::dir_entries(path).try_for_each(|child| fsync_tree(&child))?;
     Ok(rustix::fs::fsync(File::open(path)?)?)
 }
 
-fn not_open() -> io::Error {
+fn not_open_error() -> io::Error {
     io::Error::other("no environment is being installed")
 }
 
-fn publish(venv: &Path, links: &[String]) -> io::Result<()> {
-    fs::write(venv.join(COMPLETE), "\n")?;
-    for link in links.iter().map(|name| venv.with_file_name(name)) {
-        let temporary = venv.with_added_extension("link");
-        let _ = fs::remove_file(&temporary);
-        symlink(venv.file_name().unwrap_or_default(), &temporary)?;
-        fs::rename(temporary, link)?;
+/// Marks an environment as complete, and atomically points each host's symlink at it.
+fn publish(venv: &Path, link_names: &[String]) -> io::Result<()> {
+    fs::write(venv.join(COMPLETE_MARKER), "\n")?;
+    for link in link_names.iter().map(|name| venv.with_file_name(name)) {
+        let temp_link = venv.with_added_extension("link");
+        let _ = fs::remove_file(&temp_link);
+        symlink(venv.file_name().unwrap_or_default(), &temp_link)?;
+        fs::rename(temp_link, link)?;
     }
     Ok(())
 }
 
 fn remove_unused(directory: &Path) {
-    for path in cache::children(directory).filter(|path| !path.is_symlink() && path.is_dir()) {
-        if fs::metadata(path.join(COMPLETE))
+    for path in cache::dir_entries(directory).filter(|path| !path.is_symlink() && path.is_dir()) {
+        if fs::metadata(path.join(COMPLETE_MARKER))
             .or_else(|_| fs::metadata(&path))
-            .is_ok_and(|used| cache::age(&used) > MAX_AGE)
+            .is_ok_and(|metadata| cache::age(&metadata) > MAX_UNUSED_AGE)
         {
-            cache::remove(&path);
-            cache::remove(&path.with_added_extension("lock"));
+            cache::force_remove(&path);
+            cache::force_remove(&path.with_added_extension("lock"));
         }
     }
-    cache::children(directory).filter(|link| link.is_symlink() && !link.exists()).for_each(|link| cache::remove(&link));
+    cache::dir_entries(directory)
+        .filter(|link| link.is_symlink() && !link.exists())
+        .for_each(|link| cache::force_remove(&link));
 }
 
 fn parse_python(line: &str) -> Option<Python> {
     let mut fields = line.strip_prefix("titan-python ")?.splitn(6, ' ');
-    let mut number = || fields.next()?.parse().ok();
-    let version = [number()?, number()?, number()?];
+    let mut next_number = || fields.next()?.parse().ok();
+    let version = [next_number()?, next_number()?, next_number()?];
     let machine = fields.next()?.to_owned();
     let glibc_minor = fields.next()?.parse().ok();
     Some(Python { version, machine, glibc_minor, executable: fields.next()?.to_owned() })
 }
 
-/// Makes a script that was installed on another machine use the `python` on `PATH`, which is the environment's.
+/// Rewrites the shebang of a script that was installed on another machine, so that it uses the environment's `python`
+/// from `PATH`.
 fn with_portable_shebang(script: &[u8]) -> Vec<u8> {
-    let first = script.split(|byte| *byte == b'\n').next().unwrap_or_default();
-    // Installers use a wrapper of three lines if the interpreter's path is long or has spaces.
-    let lines = match first {
+    let first_line = script.split(|byte| *byte == b'\n').next().unwrap_or_default();
+    // Installers emit a three-line shell wrapper if the interpreter's path is long or contains spaces.
+    let shebang_lines = match first_line {
         _ if script.starts_with(b"#!/bin/sh\n'''exec' ") => 3,
-        [b'#', b'!', ..] if first.windows(6).any(|word| word == b"python") => 1,
+        [b'#', b'!', ..] if first_line.windows(6).any(|window| window == b"python") => 1,
         _ => return script.to_vec(),
     };
-    let body = script.splitn(lines + 1, |byte| *byte == b'\n').nth(lines).unwrap_or_default();
+    let body = script.splitn(shebang_lines + 1, |byte| *byte == b'\n').nth(shebang_lines).unwrap_or_default();
     [b"#!/usr/bin/env python\n", body].concat()
 }
 
@@ -257,7 +267,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn scripts_lose_the_path_of_the_interpreter_that_installed_them() {
+    fn shebang_is_rewritten_to_use_env_python() {
         let portable = b"#!/usr/bin/env python\nmain()\n";
         assert_eq!(with_portable_shebang(b"#!/opt/x/bin/python3.12\nmain()\n"), portable);
         assert_eq!(

@@ -1,15 +1,16 @@
 //! Identifies this build of the agent. `build.rs` computes the hashes.
 
-/// The hash of the version and of the sources of the agent and the crates below it, in hexadecimal. Titan uploads a separate agent in
-/// place of itself only if the file contains this text.
+/// A hexadecimal hash of the version and the sources of the agent and its workspace dependencies.
+///
+/// Titan uploads a standalone agent executable instead of its own only if that file contains this string.
 pub const SOURCE_HASH: &str = env!("AGENT_SOURCE_HASH");
 
-/// Returns the name of this build: its version and the hash of its kernels.
-pub fn build() -> String {
+/// Returns the ID of this build, which consists of the version and a prefix of [`kernels_hash`].
+pub fn build_id() -> String {
     format!("{}+{}", env!("CARGO_PKG_VERSION"), &kernels_hash()[..8])
 }
 
-/// Returns the hash of the kernels' sources in hexadecimal. Agents with another one are refused.
+/// Returns the hexadecimal hash of the kernels' sources. Titan rejects agents with a different hash.
 pub fn kernels_hash() -> &'static str {
     env!("KERNELS_SOURCE_HASH")
 }

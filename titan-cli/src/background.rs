@@ -1,6 +1,11 @@
-//! Runs titan without the terminal that it was typed in: `--detach`. Titan starts itself once more, in a session of its own. That titan
-//! runs the batch, and writes what it would have shown into two files of the batch, which `titan attach` reads. The first titan stays until
-//! the batch can do without the terminal; until then a signal ends both, as it ends any titan.
+//! Runs a batch in a background process, for `--detach`.
+//!
+//! The foreground process re-executes itself in a new session. That background process runs the batch and redirects its
+//! stdout and stderr to two files in the batch directory, which `titan attach` replays. The foreground process waits
+//! until the batch no longer needs the terminal. Until then, a signal stops both processes.
+//!
+//! A *viewer* is a `titan attach` process. If the batch runs on its hosts, the viewer starts a background *download*
+//! process that fills the same two files.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{File, OpenOptions};
@@ -17,149 +22,157 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, getpid, kill_process};
 use titan_config::Error;
-use titan_control::client::Placement;
-use titan_engine::tally::HostState;
-use titan_lifecycle::output_files::{ELSEWHERE, PRINTED, SAID, mark_direct_delivery};
-use titan_proto::capture::Channel;
-use titan_spec::hosts::Environment;
-use titan_store::detached::Detached;
-use titan_store::ending::Ending;
-use titan_store::intake::Intake;
-use titan_store::live::{Live, LiveWorker};
-use titan_store::{Store, Stored};
+use titan_control::client::ReplicaPlacement;
+use titan_engine::tally::HostStatus;
+use titan_lifecycle::output_files::{DIRECT_DELIVERY_MARKER, STDERR_FILE, STDOUT_FILE, mark_direct_delivery};
+use titan_proto::capture::CaptureChannel;
+use titan_spec::hosts::HostSelectionEnv;
+use titan_store::detached::DetachRecord;
+use titan_store::progress::{BatchProgress, WorkerProgress};
+use titan_store::saved_pipe::SavedPipe;
+use titan_store::shutdown::ShutdownReason;
+use titan_store::{BatchStore, StoredBatch};
 
-use crate::exit::{self, Failure};
-use crate::options::{CommonOptions, Managers};
-use crate::signals::Signals;
-use crate::tell;
+use crate::exit::{self, CliError};
+use crate::options::{CommonOptions, ManagerPlacement};
+use crate::signals::SignalListener;
+use crate::stdio;
 
-/// First word of the command line of a titan that runs in the background.
-const WORD: &str = "in-background";
-/// See [`save_exit_code`].
-const EXIT_CODE: &str = "exit-code";
-/// Time between two looks whether the batch has begun.
-const LOOK_SPAN: Duration = Duration::from_millis(50);
-/// Time after which the user is told that titan waits for the end of a pipe.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// First argument of a background process.
+const BACKGROUND_ARG: &str = "in-background";
+/// Name of the symlink that [`save_exit_code`] creates in the batch directory.
+const EXIT_CODE_FILE: &str = "exit-code";
+/// Interval between checks of whether the batch has started or the background process has exited.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Delay before the user is notified that detaching is waiting for the end of piped input.
+const PIPE_NOTICE_DELAY: Duration = Duration::from_secs(2);
 
-/// Maximum output that a download saves before its viewer has printed it.
+/// Maximum number of bytes by which a download may get ahead of its viewer.
 const MAX_UNVIEWED_BYTES: u64 = 16 << 20;
 
-/// How much of this process's stdout and stderr its viewer has printed, or `u64::MAX` if there is none to wait for.
+/// Bytes of this process's stdout and stderr that its viewer has printed, or `u64::MAX` if there is no viewer.
 static VIEWED_BYTES: [AtomicU64; 2] = [const { AtomicU64::new(u64::MAX) }; 2];
-/// Choice of the hosts that a batch is handed over to.
-static HANDED_TO: OnceLock<Placement> = OnceLock::new();
+/// Placement of the manager replicas. Set only if the batch is handed over to its hosts.
+static HANDOVER_PLACEMENT: OnceLock<ReplicaPlacement> = OnceLock::new();
 
-/// Decides whether a batch that is to go on without this terminal is handed over to its hosts. Otherwise this machine runs it.
-pub(crate) fn hands_over(options: &CommonOptions) -> bool {
+/// Decides whether a detached batch is handed over to its hosts, and if so, records the replica placement.
+///
+/// Returns `false` if the batch must be managed by a local background process instead.
+pub(crate) fn try_plan_handover(options: &CommonOptions) -> bool {
     let placement = match &options.detach.managers {
-        Some(Managers::Here) => return false,
-        Some(Managers::Hosts(placement)) => placement.clone(),
-        None => Placement::Default,
+        Some(ManagerPlacement::Local) => return false,
+        Some(ManagerPlacement::Hosts(placement)) => placement.clone(),
+        None => ReplicaPlacement::Default,
     };
-    let place = Environment::of_process().and_then(|surroundings| options.place.request().resolve(&surroundings));
-    // What is wrong with the place is told where the batch is made.
-    // A pool without a login node needs this machine, which requests its hosts.
-    let is_elsewhere = place.is_ok_and(|place| {
-        let has_lent = place.cluster.hosts.iter().any(|host| host.pool().is_some() && host.login_node().is_none());
+    let selection = HostSelectionEnv::from_process().and_then(|env| options.place.to_request().resolve(&env));
+    // An invalid host selection is reported later, when the batch is created.
+    let can_hand_over = selection.is_ok_and(|selection| {
+        // A pool without a login node depends on the local machine to allocate its hosts.
+        let needs_local_allocator =
+            selection.cluster.hosts.iter().any(|host| host.pool().is_some() && host.login_node().is_none());
         // `--managers local` means this machine, unless a host has that name.
-        let names_local = matches!(&placement, Placement::Hosts(names) if names == &["local"]);
-        let is_local = place.cluster.is_local() || (names_local && place.cluster.find_host("local").is_none());
-        !is_local && !has_lent
+        let is_named_local = matches!(&placement, ReplicaPlacement::Hosts(names) if names == &["local"]);
+        let is_local =
+            selection.cluster.is_local() || (is_named_local && selection.cluster.find_host("local").is_none());
+        !is_local && !needs_local_allocator
     });
-    is_elsewhere && HANDED_TO.set(placement).is_ok()
+    can_hand_over && HANDOVER_PLACEMENT.set(placement).is_ok()
 }
 
-/// Returns the choice of the hosts that this titan's batch is handed over to. None: it isn't.
-pub(crate) fn handed_to() -> Option<&'static Placement> {
-    HANDED_TO.get()
+/// Returns the placement of the manager replicas, or `None` if the batch is not handed over to its hosts.
+pub(crate) fn handover_placement() -> Option<&'static ReplicaPlacement> {
+    HANDOVER_PLACEMENT.get()
 }
 
-/// True if a titan in the background has shown something of that batch.
-pub(crate) fn was_shown(batch: &Path) -> bool {
-    batch.join(SAID).exists()
+/// Returns `true` if a background process has already saved its stderr in the batch directory.
+pub(crate) fn has_saved_stderr(batch_path: &Path) -> bool {
+    batch_path.join(STDERR_FILE).exists()
 }
 
-/// True if a batch goes on, or went on, without the terminal that it was begun in.
-pub(crate) fn is_detached(batch: &Stored) -> bool {
-    batch.path.join(PRINTED).exists() || Detached::of(&batch.path).is_some()
+/// Returns `true` if the batch runs or has run in the background, either locally or on its hosts.
+pub(crate) fn is_detached(batch: &StoredBatch) -> bool {
+    batch.path.join(STDOUT_FILE).exists() || DetachRecord::read(&batch.path).is_some()
 }
 
-/// Saves or clears the exit code of a run that could not log its end. It is a symlink's target, which needs no disk space.
-pub(crate) fn save_exit_code(batch: &Path, code: Option<u8>) {
-    let _ = std::fs::remove_file(batch.join(EXIT_CODE));
-    if let Some(code) = code.filter(|_| is_here()) {
-        let _ = std::os::unix::fs::symlink(code.to_string(), batch.join(EXIT_CODE));
+/// Saves or clears the exit code of a run that could not record its outcome in the journal.
+///
+/// The code is stored as the target of a symlink, which works even if the disk is full.
+pub(crate) fn save_exit_code(batch_path: &Path, code: Option<u8>) {
+    let _ = std::fs::remove_file(batch_path.join(EXIT_CODE_FILE));
+    if let Some(code) = code.filter(|_| is_background_process()) {
+        let _ = std::os::unix::fs::symlink(code.to_string(), batch_path.join(EXIT_CODE_FILE));
     }
 }
 
-pub(crate) fn saved_exit_code(batch: &Path) -> Option<u8> {
-    std::fs::read_link(batch.join(EXIT_CODE)).ok()?.to_str()?.parse().ok()
+pub(crate) fn saved_exit_code(batch_path: &Path) -> Option<u8> {
+    std::fs::read_link(batch_path.join(EXIT_CODE_FILE)).ok()?.to_str()?.parse().ok()
 }
 
 /// Starts a background process that downloads a batch's results until its stdin is closed.
-pub(crate) fn fetch(batch: &Stored, batch_dir: Option<&Path>) -> io::Result<Child> {
+pub(crate) fn spawn_download(batch: &StoredBatch, batch_dir: Option<&Path>) -> io::Result<Child> {
     let mut command = titan_platform::executable::command(std::env::args_os().next().as_deref())?;
-    command.args([WORD, "attach", batch.id.as_str()]);
+    command.args([BACKGROUND_ARG, "attach", batch.id.as_str()]);
     titan_launch::share_logins(&mut command);
-    command.args(batch_dir.into_iter().flat_map(|folder| [OsStr::new("--batch-dir"), folder.as_os_str()]));
+    command.args(batch_dir.into_iter().flat_map(|dir| [OsStr::new("--batch-dir"), dir.as_os_str()]));
     command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn()
 }
 
-/// Tells a download how much of its stdout and stderr has been printed.
-pub(crate) fn report_viewed(download: &mut Child, bytes: [u64; 2]) {
+/// Reports to a download how many bytes of its stdout and stderr the viewer has printed.
+pub(crate) fn report_viewed_bytes(download: &mut Child, bytes: [u64; 2]) {
     // This fails only if the download has exited.
     let _ = download.stdin.as_mut().map(|stdin| stdin.write_all(bytes.map(u64::to_le_bytes).as_flattened()));
 }
 
-/// Returns true if this process is a download that must wait for its viewer before it writes to this file.
-pub(crate) fn is_ahead_of_viewer(channel: Channel, file: &File) -> bool {
-    let limit =
-        VIEWED_BYTES[usize::from(channel == Channel::Stderr)].load(Ordering::Relaxed).checked_add(MAX_UNVIEWED_BYTES);
-    limit.is_some_and(|limit| file.metadata().is_ok_and(|data| data.len() > limit))
+/// Returns `true` if this process is a download that must wait for its viewer before it appends to `file`.
+pub(crate) fn is_ahead_of_viewer(channel: CaptureChannel, file: &File) -> bool {
+    let limit = VIEWED_BYTES[usize::from(channel == CaptureChannel::Stderr)]
+        .load(Ordering::Relaxed)
+        .checked_add(MAX_UNVIEWED_BYTES);
+    limit.is_some_and(|limit| file.metadata().is_ok_and(|metadata| metadata.len() > limit))
 }
 
-/// Reads the viewer's reports from stdin, and stops this process as a signal would when the viewer exits.
-pub(crate) fn follow_viewer() -> io::Result<()> {
-    let set = |bytes: [u64; 2]| {
+/// Spawns a thread that reads the viewer's reports from stdin, and sends SIGTERM to this process when the viewer exits.
+pub(crate) fn monitor_viewer() -> io::Result<()> {
+    let store_viewed_bytes = |bytes: [u64; 2]| {
         VIEWED_BYTES.iter().zip(bytes).for_each(|(viewed, bytes)| viewed.store(bytes, Ordering::Relaxed));
     };
-    set([0; 2]);
-    let end = move || {
+    store_viewed_bytes([0; 2]);
+    let read_reports = move || {
         let mut report = [[0; 8]; 2];
         while io::stdin().read_exact(report.as_flattened_mut()).is_ok() {
-            set(report.map(u64::from_le_bytes));
+            store_viewed_bytes(report.map(u64::from_le_bytes));
         }
-        set([u64::MAX; 2]);
+        store_viewed_bytes([u64::MAX; 2]);
         let _ = kill_process(getpid(), Signal::TERM);
     };
-    std::thread::Builder::new().name("stdin".to_owned()).spawn(end).map(drop)
+    std::thread::Builder::new().name("stdin".to_owned()).spawn(read_reports).map(drop)
 }
 
-/// True if this titan runs in the background.
-pub(crate) fn is_here() -> bool {
-    std::env::args_os().nth(1).is_some_and(|word| word == WORD)
+/// Returns `true` if this process was started as a background process.
+pub(crate) fn is_background_process() -> bool {
+    std::env::args_os().nth(1).is_some_and(|arg| arg == BACKGROUND_ARG)
 }
 
-/// Returns the words that were typed, with the program's name.
-pub(crate) fn words() -> impl Iterator<Item = OsString> {
-    let mut words = std::env::args_os();
-    let name = words.next();
-    name.into_iter().chain(words.skip(usize::from(is_here())))
+/// Returns the program name and the user's arguments, without [`BACKGROUND_ARG`].
+pub(crate) fn user_args() -> impl Iterator<Item = OsString> {
+    let mut args = std::env::args_os();
+    let program = args.next();
+    program.into_iter().chain(args.skip(usize::from(is_background_process())))
 }
 
-/// Starts this command in the background, and waits until the batch can do without this terminal.
-pub(crate) fn start(is_quiet: bool) -> Result<u8, Failure> {
+/// Runs the current command in a background process, and waits until the batch no longer needs the terminal.
+pub(crate) fn start(is_quiet: bool) -> Result<u8, CliError> {
     titan_engine::runtime::block_on(async {
-        // Before anything is started: a signal that nobody hears would end this titan alone.
-        let signals = Signals::listen()?;
-        let (titan, stdout) = spawn().map_err(|error| cannot(&error))?;
-        match (Front { signals, titan }).begun(stdout).await? {
-            Begun::Ended(code) => Ok(code),
-            Begun::GoesOn(batch) => {
-                tell::print(format!("{}\n", batch.id))?;
+        // Install the handlers before spawning. Otherwise, a signal would kill this process and leave the child
+        // running.
+        let signals = SignalListener::install()?;
+        let (child, stdout) = spawn().map_err(|error| background_error(&error))?;
+        match (BackgroundProcess { signals, child }).wait_for_startup(stdout).await? {
+            StartupOutcome::Exited(code) => Ok(code),
+            StartupOutcome::Started(batch) => {
+                stdio::print(format!("{}\n", batch.id))?;
                 if !is_quiet {
-                    tell::to_stderr(&ways_to(&batch));
+                    stdio::print_stderr(&format_next_steps(&batch));
                 }
                 Ok(exit::SUCCESS)
             }
@@ -167,12 +180,12 @@ pub(crate) fn start(is_quiet: bool) -> Result<u8, Failure> {
     })
 }
 
-/// Lists what can be done about a batch in the background.
-fn ways_to(batch: &Stored) -> String {
+/// Formats the message that lists the commands to follow or cancel a background batch.
+fn format_next_steps(batch: &StoredBatch) -> String {
     let attach = batch.command("attach");
     let status = batch.command("status");
     let cancel = batch.command("cancel");
-    match titan_store::lock::holder(&batch.path) {
+    match titan_store::lock::batch_holder(&batch.path) {
         None => format!("titan: batch {} has already finished; get its output and exit code with: {attach}", batch.id),
         Some(_) => format!(
             "titan: batch {} is running in the background; the local machine must stay on\n  \
@@ -182,25 +195,28 @@ fn ways_to(batch: &Stored) -> String {
     }
 }
 
-enum Begun {
-    GoesOn(Stored),
-    /// The titan in the background has ended with this exit code, and has told why.
-    Ended(u8),
+enum StartupOutcome {
+    /// The batch no longer needs the terminal. It may already have finished.
+    Started(StoredBatch),
+    /// The background process has exited with this code, and has already reported the reason.
+    Exited(u8),
 }
 
-/// The titan that was typed.
-struct Front {
-    signals: Signals,
-    /// The titan in the background.
-    titan: Child,
+/// The foreground process's handle to the background process.
+struct BackgroundProcess {
+    /// Signals received by the foreground process, which are forwarded to the child.
+    signals: SignalListener,
+    child: Child,
 }
 
-/// The messages of the background process. Its stderr also has the output of tasks, which is left to `titan attach`.
-struct Messages(BufReader<ChildStdout>);
+/// A pipe that carries a copy of the background process's messages.
+///
+/// The saved stderr is not suitable, because it also contains task output, which only `titan attach` should show.
+struct MessagePipe(BufReader<ChildStdout>);
 
-impl Messages {
-    /// Shows those that have arrived.
-    fn show(&mut self) {
+impl MessagePipe {
+    /// Copies the messages that have arrived so far to stderr.
+    fn forward_to_stderr(&mut self) {
         let mut text = Vec::new();
         // The pipe is nonblocking, so this fails once it is empty.
         let _ = self.0.read_to_end(&mut text);
@@ -208,131 +224,137 @@ impl Messages {
     }
 }
 
-/// Starts titan in the background. Its stdout has the path of the batch, a zero byte, and then its messages.
+/// Spawns the background process. On its stdout, the child sends the batch's path, a NUL byte, and then its messages.
 fn spawn() -> io::Result<(Child, ChildStdout)> {
-    let mut words = words();
-    let name = words.next().unwrap_or_else(|| "titan".into());
-    let (mut command, end_after_logout) = titan_agent::serve::lasting(&name)?;
-    if let Some(span) = end_after_logout {
-        tell::to_stderr(&format!(
+    let mut args = user_args();
+    let program = args.next().unwrap_or_else(|| "titan".into());
+    let (mut command, kill_delay_after_logout) = titan_agent::serve::logout_resistant_command(&program)?;
+    if let Some(delay) = kill_delay_after_logout {
+        stdio::print_stderr(&format!(
             "titan: this machine kills background processes {} s after you log out; \
              to prevent that, run: loginctl enable-linger",
-            span.as_secs_f32()
+            delay.as_secs_f32()
         ));
     }
-    let mut titan = command.arg(WORD).args(words).stdout(Stdio::piped()).spawn()?;
-    let stdout = titan.stdout.take().ok_or_else(|| io::Error::other("the background process has no stdout"))?;
-    Ok((titan, stdout))
+    let mut child = command.arg(BACKGROUND_ARG).args(args).stdout(Stdio::piped()).spawn()?;
+    let stdout = child.stdout.take().ok_or_else(|| io::Error::other("the background process has no stdout"))?;
+    Ok((child, stdout))
 }
 
-impl Front {
-    /// Waits until a host works on the batch or is queued for it, and all values from a pipe are read. Shows messages meanwhile.
-    async fn begun(&mut self, stdout: ChildStdout) -> Result<Begun, Failure> {
-        let mut reading = tokio::task::spawn_blocking(move || {
+impl BackgroundProcess {
+    /// Waits until the batch has a healthy or queued host, and all piped values have been read. Forwards messages and
+    /// signals in the meantime.
+    async fn wait_for_startup(&mut self, stdout: ChildStdout) -> Result<StartupOutcome, CliError> {
+        let mut read_task = tokio::task::spawn_blocking(move || {
             let mut path = Vec::new();
             let mut stdout = BufReader::new(stdout);
             stdout.read_until(0, &mut path)?;
             rustix::io::ioctl_fionbio(stdout.get_ref(), true)?;
-            Ok((path, Messages(stdout)))
+            Ok((path, MessagePipe(stdout)))
         });
         let (mut path, mut messages) = loop {
             tokio::select! {
-                read = &mut reading => break read.map_err(io::Error::other).flatten().map_err(|error| cannot(&error))?,
-                ending = self.signals.next() => self.pass_on(ending),
+                result = &mut read_task => break result.map_err(io::Error::other).flatten().map_err(|error| background_error(&error))?,
+                reason = self.signals.next() => self.forward_signal(reason),
             }
         };
         if path.pop() != Some(0) {
-            return self.ended(messages).await;
+            return self.wait_for_exit(messages).await;
         }
         let path = PathBuf::from(OsString::from_vec(path));
-        let since = Instant::now();
-        let mut is_told = false;
-        let name = path.file_name().unwrap_or_default().to_string_lossy();
-        // A batch that cannot start leaves no directory.
-        let Ok(batch) = Store::at(path.parent().unwrap_or(&path)).named(&name) else {
-            return self.ended(messages).await;
+        let started = Instant::now();
+        let mut reported_open_pipe = false;
+        let batch_id = path.file_name().unwrap_or_default().to_string_lossy();
+        // A batch that fails to start removes its directory.
+        let Ok(batch) = BatchStore::new(path.parent().unwrap_or(&path)).resolve(&batch_id) else {
+            return self.wait_for_exit(messages).await;
         };
         loop {
-            let ended = self.titan.try_wait().map_err(|error| cannot(&error))?;
-            messages.show();
-            match ended.map(code) {
-                // A batch may be over that soon. Its exit code is for titan attach.
-                Some(exit::SUCCESS | exit::TASKS_FAILED) => return Ok(Begun::GoesOn(batch)),
-                Some(code) => return Ok(Begun::Ended(code)),
+            let exit_status = self.child.try_wait().map_err(|error| background_error(&error))?;
+            messages.forward_to_stderr();
+            match exit_status.map(shell_exit_code) {
+                // A short batch may have finished already. `titan attach` reports its exit code.
+                Some(exit::SUCCESS | exit::TASKS_FAILED) => return Ok(StartupOutcome::Started(batch)),
+                Some(code) => return Ok(StartupOutcome::Exited(code)),
                 None => {}
             }
-            let is_well = |worker: &LiveWorker| {
-                matches!(HostState::of_word(&worker.state), (HostState::Healthy | HostState::Queued, false))
+            let is_healthy_or_queued = |worker: &WorkerProgress| {
+                matches!(HostStatus::from_name(&worker.state), (HostStatus::Healthy | HostStatus::Queued, false))
             };
-            let works = Live::read(&path).is_some_and(|live| live.workers.iter().any(is_well));
-            if works && !Intake::is_part(&path) {
-                return Ok(Begun::GoesOn(batch));
+            let has_worker =
+                BatchProgress::read(&path).is_some_and(|progress| progress.workers.iter().any(is_healthy_or_queued));
+            if has_worker && !SavedPipe::is_incomplete(&path) {
+                return Ok(StartupOutcome::Started(batch));
             }
-            if works && since.elapsed() > PATIENCE && !std::mem::replace(&mut is_told, true) {
-                tell::to_stderr(
+            if has_worker && started.elapsed() > PIPE_NOTICE_DELAY && !std::mem::replace(&mut reported_open_pipe, true)
+            {
+                stdio::print_stderr(
                     "titan: the batch is running and will move to the background once Titan has read all values",
                 );
             }
             tokio::select! {
-                () = tokio::time::sleep(LOOK_SPAN) => {}
-                ending = self.signals.next() => self.pass_on(ending),
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
+                reason = self.signals.next() => self.forward_signal(reason),
             }
         }
     }
 
-    /// Sends a signal on to the titan in the background, which ends by it as it would have here.
-    fn pass_on(&self, ending: Ending) {
-        if let Some(signal) = ending.signal() {
-            let _ = kill_process(Pid::from_child(&self.titan), signal);
+    /// Forwards a signal to the background process, which handles it as a foreground run would.
+    fn forward_signal(&self, reason: ShutdownReason) {
+        if let Some(signal) = reason.signal() {
+            let _ = kill_process(Pid::from_child(&self.child), signal);
         }
     }
 
-    async fn ended(&mut self, mut messages: Messages) -> Result<Begun, Failure> {
+    async fn wait_for_exit(&mut self, mut messages: MessagePipe) -> Result<StartupOutcome, CliError> {
         loop {
-            let ended = self.titan.try_wait().map_err(|error| cannot(&error))?;
-            messages.show();
-            match ended {
-                Some(status) => return Ok(Begun::Ended(code(status))),
-                None => tokio::time::sleep(LOOK_SPAN).await,
+            let exit_status = self.child.try_wait().map_err(|error| background_error(&error))?;
+            messages.forward_to_stderr();
+            match exit_status {
+                Some(status) => return Ok(StartupOutcome::Exited(shell_exit_code(status))),
+                None => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }
     }
 }
 
-/// Leaves the terminal, if this titan is to run in the background: from here on it writes into files of the batch. `has_printed`: tasks
-/// of the batch have printed before.
-pub(crate) fn leave_terminal(batch: &Path, has_printed: bool) -> Result<(), Error> {
-    let leave = || -> io::Result<()> {
-        if !is_here() {
-            return mark_direct_delivery(batch);
+/// In a background process, starts a new session and redirects stdout and stderr to files in the batch directory.
+///
+/// In a foreground process, only records that those files will be incomplete. `has_printed` is `true` if an earlier run
+/// of the batch has printed task output.
+pub(crate) fn detach_from_terminal(batch_path: &Path, has_printed: bool) -> Result<(), Error> {
+    let detach = || -> io::Result<()> {
+        if !is_background_process() {
+            return mark_direct_delivery(batch_path);
         }
-        if has_printed && !batch.join(PRINTED).exists() {
-            File::create(batch.join(ELSEWHERE))?;
+        if has_printed && !batch_path.join(STDOUT_FILE).exists() {
+            File::create(batch_path.join(DIRECT_DELIVERY_MARKER))?;
         }
-        Live::forget(batch);
-        let open = |name| OpenOptions::new().append(true).create(true).mode(0o600).open(batch.join(name));
-        let printed = open(PRINTED)?;
-        let said = open(SAID)?;
-        // Fails if this process leads a session already, which is as good.
+        BatchProgress::remove(batch_path);
+        let open =
+            |file_name| OpenOptions::new().append(true).create(true).mode(0o600).open(batch_path.join(file_name));
+        let stdout_file = open(STDOUT_FILE)?;
+        let stderr_file = open(STDERR_FILE)?;
+        // This fails only if the process is already a session leader, which is fine.
         let _ = rustix::process::setsid();
         if io::stdin().is_terminal() {
             rustix::stdio::dup2_stdin(File::open("/dev/null")?)?;
         }
-        rustix::stdio::dup2_stderr(said)?;
-        let mut parent = File::from(io::stdout().as_fd().try_clone_to_owned()?);
-        parent.write_all(&[batch.as_os_str().as_bytes(), b"\0"].concat())?;
-        tell::copy_messages_to(parent);
-        Ok(rustix::stdio::dup2_stdout(printed)?)
+        rustix::stdio::dup2_stderr(stderr_file)?;
+        let mut parent_pipe = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+        parent_pipe.write_all(&[batch_path.as_os_str().as_bytes(), b"\0"].concat())?;
+        stdio::copy_messages_to(parent_pipe);
+        Ok(rustix::stdio::dup2_stdout(stdout_file)?)
     };
-    leave().map_err(|error| cannot(&error))
+    detach().map_err(|error| background_error(&error))
 }
 
-/// Exit code as a shell has it.
-pub(crate) fn code(status: ExitStatus) -> u8 {
+/// Converts an exit status to the code that a shell would report: 128 plus the signal number for a killed process.
+pub(crate) fn shell_exit_code(status: ExitStatus) -> u8 {
     let code = status.code().unwrap_or_else(|| i32::from(exit::SIGNAL) + status.signal().unwrap_or_default());
     u8::try_from(code).unwrap_or(exit::BUG)
 }
 
-fn cannot(error: &io::Error) -> Error {
+fn background_error(error: &io::Error) -> Error {
     Error::local(format!("cannot run titan in the background: {error}"))
 }

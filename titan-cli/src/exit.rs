@@ -1,4 +1,4 @@
-//! Exit codes, the one form that errors have, and how titan ends by a signal.
+//! Exit codes, and the error type that all commands return.
 
 use std::fmt;
 use std::io::{self, Write as _};
@@ -8,14 +8,14 @@ use titan_config::toml_file::ConfigError;
 use titan_config::{Diagnostic, Error, ErrorKind};
 use titan_engine::exit_code;
 pub(crate) use titan_engine::exit_code::{
-    BROKEN_PIPE, BUG, CANNOT_WRITE, NO_WORKERS, SIGNAL, SUCCESS, TASKS_FAILED, USAGE, of_ending,
+    BROKEN_PIPE, BUG, CANNOT_WRITE, NO_WORKERS, SIGNAL, SUCCESS, TASKS_FAILED, USAGE, for_shutdown,
 };
 use titan_lifecycle::LifecycleError;
 use titan_spec::hosts::HostError;
-use titan_store::ending::signal_came;
+use titan_store::shutdown::signal_received;
 
 /// The table of exit codes in the `--help` of commands that run a batch.
-pub(crate) const CODES_HELP: &str = "\
+pub(crate) const EXIT_CODES_HELP: &str = "\
 Exit codes:
   0              All tasks completed
   1              Some tasks failed
@@ -25,28 +25,29 @@ Exit codes:
   129, 130, 143  Stopped by a signal
   141            Broken pipe (stdout was closed)";
 
-/// Ends titan by the signal that this exit code stands for, if that has come: a script around titan ends too then, as it does around
-/// any other program. Otherwise nothing happens.
-pub(crate) fn end_by_signal(code: u8) {
-    // The first process of a container has no default actions: it would go on.
-    if !signal_came() || code <= SIGNAL || rustix::process::getpid().is_init() {
+/// Terminates the process with the signal that `code` encodes. Does nothing if no signal was received.
+///
+/// A calling shell script then sees that Titan was killed by the signal, and stops too, as it does for other programs.
+pub(crate) fn reraise_signal(code: u8) {
+    // PID 1 of a container has no default signal actions, so the signal would not terminate it.
+    if !signal_received() || code <= SIGNAL || rustix::process::getpid().is_init() {
         return;
     }
     let _ = io::stdout().flush();
-    // It fails only for signals that nobody knows.
+    // This fails only for unknown signals.
     let _ = emulate_default_handler(i32::from(code - SIGNAL));
 }
 
 /// The error of a command. `main` prints it and exits with its code.
 #[derive(Debug)]
-pub(crate) struct Failure {
+pub(crate) struct CliError {
     pub(crate) code: u8,
-    report: Report,
+    output: ErrorOutput,
 }
 
 #[derive(Debug)]
-enum Report {
-    /// Everything has been said, or stderr has no reader.
+enum ErrorOutput {
+    /// Nothing is printed, because the error was already reported or the output pipe is closed.
     Silent,
     Message {
         message: String,
@@ -56,68 +57,68 @@ enum Report {
     Formatted(String),
 }
 
-impl Failure {
-    pub(crate) fn hinted(code: u8, message: impl fmt::Display, hint: impl fmt::Display) -> Self {
-        Self { code, report: Report::Message { message: message.to_string(), hint: Some(hint.to_string()) } }
+impl CliError {
+    pub(crate) fn with_hint(code: u8, message: impl fmt::Display, hint: impl fmt::Display) -> Self {
+        Self { code, output: ErrorOutput::Message { message: message.to_string(), hint: Some(hint.to_string()) } }
     }
 
-    pub(crate) fn plain(code: u8, message: impl fmt::Display) -> Self {
-        Self { code, report: Report::Message { message: message.to_string(), hint: None } }
+    pub(crate) fn new(code: u8, message: impl fmt::Display) -> Self {
+        Self { code, output: ErrorOutput::Message { message: message.to_string(), hint: None } }
     }
 
     pub(crate) fn silent(code: u8) -> Self {
-        Self { code, report: Report::Silent }
+        Self { code, output: ErrorOutput::Silent }
     }
 
-    /// Returns what to print.
-    pub(crate) fn text(&self) -> Option<String> {
-        match &self.report {
-            Report::Silent => None,
-            Report::Message { message, hint: Some(hint) } => Some(format!("error: {message}\n  hint: {hint}")),
-            Report::Message { message, hint: None } => Some(format!("error: {message}")),
-            Report::Formatted(text) => Some(text.clone()),
+    /// Returns the text to print on stderr, or `None` if the error is silent.
+    pub(crate) fn render(&self) -> Option<String> {
+        match &self.output {
+            ErrorOutput::Silent => None,
+            ErrorOutput::Message { message, hint: Some(hint) } => Some(format!("error: {message}\n  hint: {hint}")),
+            ErrorOutput::Message { message, hint: None } => Some(format!("error: {message}")),
+            ErrorOutput::Formatted(text) => Some(text.clone()),
         }
     }
 }
 
-impl From<Error> for Failure {
-    fn from(Error { kind, problem, remedy }: Error) -> Self {
-        Self { code: exit_code::of_error(kind), report: Report::Message { message: problem, hint: remedy } }
+impl From<Error> for CliError {
+    fn from(Error { kind, problem: message, remedy: hint }: Error) -> Self {
+        Self { code: exit_code::for_error(kind), output: ErrorOutput::Message { message, hint } }
     }
 }
 
-impl From<Failure> for Error {
-    fn from(failure: Failure) -> Self {
-        let kind = if failure.code == USAGE { ErrorKind::Usage } else { ErrorKind::Local };
-        let (problem, remedy) = match failure.report {
-            Report::Silent => (String::new(), None),
-            Report::Message { message, hint } => (message, hint),
-            Report::Formatted(text) => (text.trim_start_matches("error: ").to_owned(), None),
+impl From<CliError> for Error {
+    fn from(error: CliError) -> Self {
+        let kind = if error.code == USAGE { ErrorKind::Usage } else { ErrorKind::Local };
+        let (message, hint) = match error.output {
+            ErrorOutput::Silent => (String::new(), None),
+            ErrorOutput::Message { message, hint } => (message, hint),
+            ErrorOutput::Formatted(text) => (text.trim_start_matches("error: ").to_owned(), None),
         };
-        Self { kind, problem, remedy }
+        Self { kind, problem: message, remedy: hint }
     }
 }
 
-impl From<LifecycleError> for Failure {
+impl From<LifecycleError> for CliError {
     fn from(error: LifecycleError) -> Self {
         let code = error.exit_code();
-        let report = match error {
-            _ if code == BROKEN_PIPE => Report::Silent,
-            LifecycleError::File(_) => Report::Formatted(error.to_string()),
-            LifecycleError::Interrupted { .. } => Report::Formatted(format!("titan: {error}")),
-            _ => Report::Message { message: error.to_string(), hint: error.hint() },
+        let output = match error {
+            _ if code == BROKEN_PIPE => ErrorOutput::Silent,
+            LifecycleError::ConfigFile(_) => ErrorOutput::Formatted(error.to_string()),
+            LifecycleError::Interrupted { .. } => ErrorOutput::Formatted(format!("titan: {error}")),
+            _ => ErrorOutput::Message { message: error.to_string(), hint: error.hint() },
         };
-        Self { code, report }
+        Self { code, output }
     }
 }
 
-impl From<HostError> for Failure {
+impl From<HostError> for CliError {
     fn from(error: HostError) -> Self {
         LifecycleError::from(error).into()
     }
 }
 
-impl From<ConfigError> for Failure {
+impl From<ConfigError> for CliError {
     fn from(error: ConfigError) -> Self {
         LifecycleError::from(error).into()
     }

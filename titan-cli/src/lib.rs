@@ -4,16 +4,16 @@
 
 mod background;
 mod batch;
-mod bug;
 mod commands;
 mod exit;
 mod host_options;
 mod options;
 mod output;
+mod panic_hook;
 mod progress;
 mod signals;
 mod srun_ranks;
-mod tell;
+mod stdio;
 
 use std::panic;
 use std::process::ExitCode;
@@ -22,40 +22,41 @@ use clap::Parser;
 use titan_lifecycle::agent;
 
 use commands::Cli;
-use exit::Failure;
+use exit::CliError;
 
 /// Runs `titan` with the arguments of the current process.
 pub fn main() -> ExitCode {
-    // Before anything else: an agent has threads, a panic hook and a way to end of its own.
-    if let Some(arguments) = agent::arguments() {
-        return agent::run(&arguments).unwrap_or_else(titan_agent::main);
+    // Check for agent mode first, because an agent sets up its own threads, panic hook and exit handling.
+    if let Some(agent_args) = agent::agent_args() {
+        return agent::run(&agent_args).unwrap_or_else(titan_agent::main);
     }
-    bug::watch();
-    if let Err(problem) = titan_control::diagnostics::log_to_stderr() {
-        return ExitCode::from(report(&Failure::plain(exit::USAGE, problem)));
+    panic_hook::install();
+    if let Err(error) = titan_control::diagnostics::log_to_stderr() {
+        return ExitCode::from(report_error(&CliError::new(exit::USAGE, error)));
     }
-    let outcome = panic::catch_unwind(|| match commands::is_version_asked_for() {
-        true => commands::version(),
-        false => Cli::try_parse_from(host_options::join_slurm_options(background::words()))
-            .map_err(|error| commands::told_by_parser(&error))
+    let result = panic::catch_unwind(|| match commands::is_version_requested() {
+        true => commands::print_version(),
+        false => Cli::try_parse_from(host_options::join_slurm_options(background::user_args()))
+            .map_err(|error| commands::print_clap_error(&error))
             .and_then(Cli::run),
     });
-    let code = match outcome {
+    let code = match result {
         Ok(Ok(code)) => code,
-        Ok(Err(failure)) => report(&failure),
+        Ok(Err(error)) => report_error(&error),
         Err(_) => exit::BUG,
     };
-    if bug::is_noticed() {
-        tell::to_stderr("error: this is a bug in Titan; the lines above show where it occurred");
+    if panic_hook::has_panicked() {
+        stdio::print_stderr("error: this is a bug in Titan; the lines above show where it occurred");
         return ExitCode::from(exit::BUG);
     }
-    exit::end_by_signal(code);
+    exit::reraise_signal(code);
     ExitCode::from(code)
 }
 
-fn report(failure: &Failure) -> u8 {
-    if let Some(text) = failure.text() {
-        tell::to_stderr(&text);
+/// Prints an error to stderr, and returns its exit code.
+fn report_error(error: &CliError) -> u8 {
+    if let Some(text) = error.render() {
+        stdio::print_stderr(&text);
     }
-    failure.code
+    error.code
 }

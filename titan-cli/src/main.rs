@@ -1,4 +1,4 @@
-//! titan: many machines, one command.
+//! The `titan` executable.
 
 use std::process::ExitCode;
 

@@ -1,5 +1,6 @@
-//! Options that several commands share, by what they are about, and the batch that they make. Those that say where to run are in
-//! `host_options`.
+//! Options that several commands share, and their conversion to a [`Batch`].
+//!
+//! The options that select hosts are in `host_options`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,13 +9,13 @@ use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{ArgAction, Args};
 use titan_config::cluster::{parse_policy, parse_speculate};
 use titan_config::units::parse_duration;
-use titan_control::client::Placement;
-use titan_manager::policy::PolicyKind;
-use titan_spec::batch::printing::Verbosity;
-use titan_spec::batch::{Batch, Kind, Printing, ProgressMode, Rules};
-use titan_spec::hosts::{Environment, HostSelection};
+use titan_control::client::ReplicaPlacement;
+use titan_manager::policy::PlacementPolicy;
+use titan_spec::batch::output::Verbosity;
+use titan_spec::batch::{Batch, BatchKind, BatchSettings, OutputSettings, ProgressMode};
+use titan_spec::hosts::{HostSelection, HostSelectionEnv};
 
-use crate::exit::{self, Failure};
+use crate::exit::{self, CliError};
 use crate::host_options::HostOptions;
 
 /// Options of every command that runs a batch.
@@ -25,7 +26,7 @@ pub(crate) struct CommonOptions {
     #[command(flatten)]
     pub(crate) schedule: ScheduleOptions,
     #[command(flatten)]
-    pub(crate) noise: NoiseOptions,
+    pub(crate) noise: ReportingOptions,
     #[command(flatten)]
     pub(crate) detach: DetachOption,
     #[command(flatten)]
@@ -33,25 +34,26 @@ pub(crate) struct CommonOptions {
 }
 
 impl CommonOptions {
-    pub(crate) fn new_batch(&self, name: &str, kind: Kind) -> Result<Batch, Failure> {
-        let surroundings = Environment::of_process()?;
-        let place = self.place.request().resolve(&surroundings)?;
+    /// Resolves the selected hosts, and creates a batch without jobs in the current directory.
+    pub(crate) fn new_batch(&self, name: &str, kind: BatchKind) -> Result<Batch, CliError> {
+        let env = HostSelectionEnv::from_process()?;
+        let selection = self.place.to_request().resolve(&env)?;
         if !self.noise.quiet {
-            crate::host_options::warn_of_duplicates(&place);
+            crate::host_options::warn_of_duplicates(&selection);
         }
-        self.batch_in(place, name, kind, surroundings.current_dir)
+        self.new_batch_with_hosts(selection, name, kind, env.current_dir)
     }
 
-    /// Makes a batch without jobs that is begun in that folder, on these hosts.
-    pub(crate) fn batch_in(
+    /// Creates a batch without jobs, for the given hosts and working directory.
+    pub(crate) fn new_batch_with_hosts(
         &self,
-        place: HostSelection,
+        selection: HostSelection,
         name: &str,
-        kind: Kind,
-        folder: PathBuf,
-    ) -> Result<Batch, Failure> {
+        kind: BatchKind,
+        working_dir: PathBuf,
+    ) -> Result<Batch, CliError> {
         let Self { schedule, noise, .. } = self;
-        let rules = Rules {
+        let settings = BatchSettings {
             policy: schedule.policy,
             heartbeat: schedule.heartbeat,
             unhealthy_after: schedule.unhealthy_after,
@@ -61,31 +63,31 @@ impl CommonOptions {
             retries: schedule.retries,
             retry_wait: schedule.retry_wait,
             speculates: schedule.speculate,
-            ..Rules::default()
+            ..BatchSettings::default()
         };
-        let scheduler = rules.over(&place.cluster.scheduler);
-        scheduler.check().map_err(|error| Failure::hinted(exit::USAGE, &error, error.remedy()))?;
-        let printing = Printing {
+        let scheduler = settings.apply_to(&selection.cluster.scheduler);
+        scheduler.check().map_err(|error| CliError::with_hint(exit::USAGE, &error, error.remedy()))?;
+        let output = OutputSettings {
             json: noise.json,
-            report: noise.report.clone(),
-            metrics: noise.metrics.clone(),
+            report_path: noise.report.clone(),
+            metrics_path: noise.metrics.clone(),
             on_finish: noise.on_finish.clone(),
             progress: noise.progress,
             verbosity: Verbosity::new(noise.quiet, noise.verbose),
-            ..Printing::default()
+            ..OutputSettings::default()
         };
-        titan_report::check(&printing, &folder)?;
+        titan_report::check_output_paths(&output, &working_dir)?;
         Ok(Batch {
             name: name.to_owned(),
             kind,
-            root: folder.clone(),
-            folder,
-            place: place.source,
-            choice: Some(place.choice),
-            cluster: place.cluster,
-            rules,
+            root: working_dir.clone(),
+            working_dir,
+            host_summary: selection.summary,
+            host_request: Some(selection.request),
+            cluster: selection.cluster,
+            settings,
             jobs: Vec::new(),
-            printing,
+            output,
         })
     }
 }
@@ -99,39 +101,41 @@ pub(crate) struct DetachOption {
     /// Hosts that manage the detached batch: a number of hosts, a list of hosts, or `local` for the local machine
     /// [default: 3 hosts, or 1 in a smaller cluster]
     #[arg(long, value_name = "N|HOSTS", value_parser = parse_managers, requires = "detach", global = true, help_heading = "Batches")]
-    pub(crate) managers: Option<Managers>,
+    pub(crate) managers: Option<ManagerPlacement>,
 }
 
-/// Choice of who runs a batch that goes on without this terminal.
+/// Where the manager of a detached batch runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Managers {
-    Here,
-    Hosts(Placement),
+pub(crate) enum ManagerPlacement {
+    Local,
+    Hosts(ReplicaPlacement),
 }
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ManagersError {
-    #[error("expected 1 to {MOST_MANAGERS} managers")]
-    Count,
+pub(crate) enum ManagerPlacementError {
+    #[error("expected 1 to {MAX_MANAGERS} managers")]
+    InvalidCount,
     #[error("expected a number, a list of hosts, or 'local'")]
     Empty,
 }
 
 /// Parses `--managers`. `local` is parsed as a host name, because a cluster may have a host with that name.
-pub(crate) fn parse_managers(text: &str) -> Result<Managers, ManagersError> {
+pub(crate) fn parse_managers(text: &str) -> Result<ManagerPlacement, ManagerPlacementError> {
     match (text, text.parse::<usize>()) {
-        ("here", _) => Ok(Managers::Here),
-        (_, Ok(count)) if (1..=MOST_MANAGERS).contains(&count) => Ok(Managers::Hosts(Placement::Count(count))),
-        (_, Ok(_)) => Err(ManagersError::Count),
-        ("", _) => Err(ManagersError::Empty),
-        (names, _) => {
-            Ok(Managers::Hosts(Placement::Hosts(names.split(',').map(|name| name.trim().to_owned()).collect())))
+        ("here", _) => Ok(ManagerPlacement::Local),
+        (_, Ok(count)) if (1..=MAX_MANAGERS).contains(&count) => {
+            Ok(ManagerPlacement::Hosts(ReplicaPlacement::Count(count)))
         }
+        (_, Ok(_)) => Err(ManagerPlacementError::InvalidCount),
+        ("", _) => Err(ManagerPlacementError::Empty),
+        (names, _) => Ok(ManagerPlacement::Hosts(ReplicaPlacement::Hosts(
+            names.split(',').map(|name| name.trim().to_owned()).collect(),
+        ))),
     }
 }
 
-/// Most hosts that keep a batch's record together: with more, each step waits for more of them.
-const MOST_MANAGERS: usize = 7;
+/// Maximum number of manager replicas. More replicas need a larger quorum, which slows down every commit.
+const MAX_MANAGERS: usize = 7;
 
 /// Where batches are kept; the same for every command that has to do with them.
 #[derive(Debug, Args)]
@@ -147,7 +151,7 @@ pub(crate) struct StateArgs {
 pub(crate) struct ScheduleOptions {
     /// Scheduling policy: least-loaded, round-robin or bin-packing [default: least-loaded]
     #[arg(long, value_name = "POLICY", value_parser = parse_policy, global = true)]
-    pub(crate) policy: Option<PolicyKind>,
+    pub(crate) policy: Option<PlacementPolicy>,
     /// Heartbeat interval [default: 10s]
     #[arg(long, value_name = "TIME", value_parser = parse_duration, allow_hyphen_values = true, global = true)]
     pub(crate) heartbeat: Option<Duration>,
@@ -182,9 +186,9 @@ pub(crate) struct ScheduleOptions {
 /// Messages while a batch runs, and at its end.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Output")]
-pub(crate) struct NoiseOptions {
+pub(crate) struct ReportingOptions {
     /// Progress display on stderr
-    #[arg(long, value_name = "MODE", default_value = "auto", value_parser = progress_parser(), global = true)]
+    #[arg(long, value_name = "MODE", default_value = "auto", value_parser = progress_mode_parser(), global = true)]
     pub(crate) progress: ProgressMode,
     /// Print a JSON summary on stdout when the batch finishes
     #[arg(long, global = true)]
@@ -207,8 +211,8 @@ pub(crate) struct NoiseOptions {
     pub(crate) verbose: u8,
 }
 
-/// Ways of showing progress, with their names and help.
-const WAYS: [(&str, ProgressMode, &str); 5] = [
+/// The name, mode and help text of each `--progress` value.
+const PROGRESS_MODES: [(&str, ProgressMode, &str); 5] = [
     (
         "auto",
         ProgressMode::Auto,
@@ -221,8 +225,9 @@ const WAYS: [(&str, ProgressMode, &str); 5] = [
     ("none", ProgressMode::None, "No progress output"),
 ];
 
-fn progress_parser() -> impl TypedValueParser<Value = ProgressMode> {
-    let names = WAYS.map(|(name, _, help)| PossibleValue::new(name).help(help));
-    let is_meant = |word: String| WAYS.into_iter().find(|(name, ..)| *name == word);
-    PossibleValuesParser::new(names).map(move |word| is_meant(word).expect("clap refuses other words").1)
+fn progress_mode_parser() -> impl TypedValueParser<Value = ProgressMode> {
+    let possible_values = PROGRESS_MODES.map(|(name, _, help)| PossibleValue::new(name).help(help));
+    let find_mode = |value: String| PROGRESS_MODES.into_iter().find(|(name, ..)| *name == value);
+    PossibleValuesParser::new(possible_values)
+        .map(move |value| find_mode(value).expect("clap accepts only the listed values").1)
 }

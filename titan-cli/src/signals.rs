@@ -1,4 +1,4 @@
-//! The signals INT, TERM and HUP. A signal that is ignored when titan starts, as with `nohup`, stays ignored.
+//! Handles SIGINT, SIGTERM and SIGHUP. A signal that is ignored at startup, as under `nohup`, stays ignored.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -7,77 +7,79 @@ use std::{future, io};
 
 use titan_config::Error;
 use titan_platform::signals::is_ignored;
-use titan_store::ending;
-use titan_store::ending::{Ending, Endings};
+use titan_store::shutdown;
+use titan_store::shutdown::{ShutdownReason, ShutdownReceiver};
 use titan_store::system::boxed;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::bug;
+use crate::panic_hook;
 
-static HAS_DEFAULT_ACTIONS: OnceLock<Arc<AtomicBool>> = OnceLock::new();
+static USE_DEFAULT_ACTIONS: OnceLock<Arc<AtomicBool>> = OnceLock::new();
 
-/// Listens for the signals that aren't ignored.
-pub(crate) struct Signals(Vec<(Signal, Ending)>);
+/// Receives the shutdown signals that are not ignored.
+pub(crate) struct SignalListener(Vec<(Signal, ShutdownReason)>);
 
-impl Signals {
-    pub(crate) fn listen() -> Result<Self, Error> {
-        let signals = handled().map(|(kind, ending)| Ok((signal(kind)?, ending))).collect::<io::Result<_>>();
-        if let Some(has_defaults) = HAS_DEFAULT_ACTIONS.get() {
-            has_defaults.store(false, Ordering::SeqCst);
+impl SignalListener {
+    pub(crate) fn install() -> Result<Self, Error> {
+        let signals = handled_signals().map(|(kind, reason)| Ok((signal(kind)?, reason))).collect::<io::Result<_>>();
+        if let Some(use_defaults) = USE_DEFAULT_ACTIONS.get() {
+            use_defaults.store(false, Ordering::SeqCst);
         }
         signals.map(Self).map_err(Error::local)
     }
 
-    /// Waits for the next signal, or for a panic of one of titan's threads.
-    pub(crate) async fn next(&mut self) -> Ending {
-        let signal = future::poll_fn(|context| {
-            let mut come = self
+    /// Waits for the next signal, or for a panic on any thread.
+    pub(crate) async fn next(&mut self) -> ShutdownReason {
+        let next_signal = future::poll_fn(|context| {
+            let mut received = self
                 .0
                 .iter_mut()
-                .filter_map(|(signal, ending)| signal.poll_recv(context).is_ready().then_some(*ending));
-            come.next().map_or(Poll::Pending, Poll::Ready)
+                .filter_map(|(signal, reason)| signal.poll_recv(context).is_ready().then_some(*reason));
+            received.next().map_or(Poll::Pending, Poll::Ready)
         });
-        let ending = tokio::select! {
-            ending = signal => ending,
-            () = bug::noticed() => return Ending::Bug,
+        let reason = tokio::select! {
+            reason = next_signal => reason,
+            () = panic_hook::wait_for_panic() => return ShutdownReason::Bug,
         };
-        ending::note_signal();
-        ending
+        shutdown::record_signal();
+        reason
     }
 
-    /// Passes all signals on to a batch, and a panic once.
-    pub(crate) fn into_endings(mut self) -> Endings {
-        let (sender, endings) = Endings::channel();
+    /// Spawns a task that forwards signals to the returned receiver. After a panic, the task reports it once and exits.
+    pub(crate) fn into_shutdown_receiver(mut self) -> ShutdownReceiver {
+        let (sender, receiver) = ShutdownReceiver::channel();
         tokio::spawn(boxed(async move {
             loop {
-                let ending = self.next().await;
-                if sender.send(ending).is_err() || ending == Ending::Bug {
+                let reason = self.next().await;
+                if sender.send(reason).is_err() || reason == ShutdownReason::Bug {
                     return;
                 }
             }
         }));
-        endings
+        receiver
     }
 }
 
-fn handled() -> impl Iterator<Item = (SignalKind, Ending)> {
-    let known = [
-        (SignalKind::hangup(), Ending::Hangup),
-        (SignalKind::interrupt(), Ending::Interrupt),
-        (SignalKind::terminate(), Ending::Terminate),
+fn handled_signals() -> impl Iterator<Item = (SignalKind, ShutdownReason)> {
+    let signals = [
+        (SignalKind::hangup(), ShutdownReason::Hangup),
+        (SignalKind::interrupt(), ShutdownReason::Interrupt),
+        (SignalKind::terminate(), ShutdownReason::Terminate),
     ];
-    known.into_iter().filter(|(kind, _)| !is_ignored(kind.as_raw_value()))
+    signals.into_iter().filter(|(kind, _)| !is_ignored(kind.as_raw_value()))
 }
 
-/// Lets the signals kill the process again, until the next [`Signals::listen`]. Tokio never removes its handlers.
+/// Makes the signals terminate the process again, until the next [`SignalListener::install`].
+///
+/// Tokio never removes its handlers, so the default actions are emulated.
 pub(crate) fn restore_default_actions() {
     let register = || {
-        let has_defaults = Arc::default();
-        for (kind, _) in handled() {
+        let use_defaults = Arc::default();
+        for (kind, _) in handled_signals() {
             // This fails only for unknown signals.
-            let _ = signal_hook::flag::register_conditional_default(kind.as_raw_value(), Arc::clone(&has_defaults));
+            let _ = signal_hook::flag::register_conditional_default(kind.as_raw_value(), Arc::clone(&use_defaults));
         }
-        has_defaults
+        use_defaults
     };
-    HAS_DEFAULT_ACTIONS.get_or_init(register).store(true, Ordering::SeqCst);
+    USE_DEFAULT_ACTIONS.get_or_init(register).store(true, Ordering::SeqCst);
 }

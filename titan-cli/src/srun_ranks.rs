@@ -1,21 +1,26 @@
-//! Keeps `srun -N 2 titan …` from running a batch twice: srun starts one process per task, all with the same arguments.
+//! Prevents `srun -N 2 titan …` from running a batch twice. srun starts one process per rank, all with the same
+//! arguments.
 
 use crate::host_options::HostOptions;
-use crate::tell;
+use crate::stdio;
 
-/// Returns true if another process of the same step runs the batch.
-pub(crate) fn is_redundant(hosts: &HostOptions) -> bool {
-    let number = |name: &str| std::env::var(name).ok()?.parse::<u32>().ok();
+/// Returns `true` if this process should exit because rank 0 of the same Slurm job step runs the batch.
+pub(crate) fn is_redundant_rank(hosts: &HostOptions) -> bool {
+    let env_number = |name: &str| std::env::var(name).ok()?.parse::<u32>().ok();
     let uses_allocation = hosts.slurm == Some(None);
-    // A script between srun and Titan may give each rank its own part of the work.
-    let is_task = number("SLURM_TASK_PID") == Some(std::process::id());
-    let Some(tasks) = number("SLURM_STEP_NUM_TASKS").filter(|tasks| *tasks > 1 && (is_task || uses_allocation)) else {
+    // If srun started a wrapper script instead, that script may give each rank different work.
+    let is_started_by_srun = env_number("SLURM_TASK_PID") == Some(std::process::id());
+    let Some(task_count) = env_number("SLURM_STEP_NUM_TASKS")
+        .filter(|task_count| *task_count > 1 && (is_started_by_srun || uses_allocation))
+    else {
         return false;
     };
-    if number("SLURM_PROCID").is_some_and(|rank| rank > 0) {
+    if env_number("SLURM_PROCID").is_some_and(|rank| rank > 0) {
         return true;
     }
     let hint = if uses_allocation { "" } else { " (to use all nodes of the job, add --slurm)" };
-    tell::to_stderr(&format!("titan: srun started {tasks} Titan processes; only the first runs the batch{hint}"));
+    stdio::print_stderr(&format!(
+        "titan: srun started {task_count} Titan processes; only the first runs the batch{hint}"
+    ));
     false
 }

@@ -1,4 +1,4 @@
-//! Measures the cost of messages and frames: `cargo bench -p titan-proto`.
+//! Benchmarks for encoding and decoding messages and frames. Run with `cargo bench -p titan-proto`.
 
 use std::hint::black_box;
 
@@ -6,63 +6,70 @@ use divan::Bencher;
 use divan::counter::{BytesCount, ItemsCount};
 
 use titan_proto::codec;
-use titan_proto::frame::{Decoder, FrameKind, write_frame};
+use titan_proto::frame::{FrameDecoder, FrameKind, write_frame};
 use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
-use titan_proto::message::{Part, ToAgent};
+use titan_proto::message::{TaskPayload, ToAgent};
 
-/// Payload sizes in bytes: that of a bulk frame, and that of a frame with a message.
-const SIZES: [usize; 2] = [16 << 10, 40];
-/// Messages or frames in one round of a benchmark.
-const MANY: u32 = 1_000;
+/// Payload sizes in bytes: a full bulk frame and a typical control frame.
+const PAYLOAD_SIZES: [usize; 2] = [16 << 10, 40];
+/// Number of messages or frames that each benchmark iteration processes.
+const ITEMS_PER_ITERATION: u32 = 1_000;
 
 fn main() {
     divan::main();
 }
 
-fn start(number: u32) -> ToAgent {
+fn start_message(number: u32) -> ToAgent {
     let attempt = AttemptId { epoch: Epoch(1), number };
-    ToAgent::Start { attempt, task: TaskId { job: JobId(0), index: number }, tried: 1, part: Part::OfJob }
+    ToAgent::Start {
+        attempt,
+        task: TaskId { job: JobId(0), index: number },
+        attempt_count: 1,
+        payload: TaskPayload::JobKernel,
+    }
 }
 
 #[divan::bench]
-fn encode_a_start(bencher: Bencher<'_, '_>) {
+fn encode_start_message(bencher: Bencher<'_, '_>) {
     bencher
-        .counter(ItemsCount::new(MANY))
-        .bench(|| (0..MANY).for_each(|number| drop(black_box(codec::encode(&start(number))))));
+        .counter(ItemsCount::new(ITEMS_PER_ITERATION))
+        .bench(|| (0..ITEMS_PER_ITERATION).for_each(|number| drop(black_box(codec::encode(&start_message(number))))));
 }
 
 #[divan::bench]
-fn decode_a_start(bencher: Bencher<'_, '_>) {
-    let bytes = codec::encode(&start(7)).expect("it is short");
+fn decode_start_message(bencher: Bencher<'_, '_>) {
+    let bytes = codec::encode(&start_message(7)).expect("the message is within the size limit");
     bencher
-        .counter(ItemsCount::new(MANY))
-        .bench(|| (0..MANY).for_each(|_| drop(black_box(codec::decode::<ToAgent>(black_box(&bytes))))));
+        .counter(ItemsCount::new(ITEMS_PER_ITERATION))
+        .bench(|| (0..ITEMS_PER_ITERATION).for_each(|_| drop(black_box(codec::decode::<ToAgent>(black_box(&bytes))))));
 }
 
-#[divan::bench(args = SIZES)]
-fn write_frames(bencher: Bencher<'_, '_>, bytes: usize) {
-    let payload = vec![7; bytes];
-    bencher.counter(BytesCount::new(u64::from(MANY) * bytes as u64)).bench(|| frames(&payload));
+#[divan::bench(args = PAYLOAD_SIZES)]
+fn write_frames(bencher: Bencher<'_, '_>, payload_bytes: usize) {
+    let payload = vec![7; payload_bytes];
+    bencher
+        .counter(BytesCount::new(u64::from(ITEMS_PER_ITERATION) * payload_bytes as u64))
+        .bench(|| encode_frames(&payload));
 }
 
-#[divan::bench(args = SIZES)]
-fn read_frames(bencher: Bencher<'_, '_>, bytes: usize) {
-    let frames = frames(&vec![7; bytes]);
-    bencher.counter(BytesCount::new(u64::from(MANY) * bytes as u64)).bench(|| {
-        let mut decoder = Decoder::default();
+#[divan::bench(args = PAYLOAD_SIZES)]
+fn read_frames(bencher: Bencher<'_, '_>, payload_bytes: usize) {
+    let stream = encode_frames(&vec![7; payload_bytes]);
+    bencher.counter(BytesCount::new(u64::from(ITEMS_PER_ITERATION) * payload_bytes as u64)).bench(|| {
+        let mut decoder = FrameDecoder::default();
         let mut count = 0;
-        for piece in frames.chunks(64 << 10) {
-            decoder.push(piece);
-            while decoder.next_frame().expect("they are whole").is_some() {
+        for chunk in stream.chunks(64 << 10) {
+            decoder.push(chunk);
+            while decoder.next_frame().expect("the frames are valid").is_some() {
                 count += 1;
             }
         }
-        assert_eq!(count, MANY);
+        assert_eq!(count, ITEMS_PER_ITERATION);
     });
 }
 
-fn frames(payload: &[u8]) -> Vec<u8> {
+fn encode_frames(payload: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
-    (1..=MANY).for_each(|number| write_frame(FrameKind::Bulk, number.into(), 0, &[payload], &mut out));
+    (1..=ITEMS_PER_ITERATION).for_each(|number| write_frame(FrameKind::Bulk, number.into(), 0, &[payload], &mut out));
     out
 }

@@ -1,81 +1,87 @@
-//! The output of a command task and the files that it left, as one stream of records. A record is a channel and its
-//! bytes, and records stand in the order in which they were read.
+//! Multiplexes a command task's stdout, stderr and output files into one stream of records.
+//!
+//! Each record has a header with its channel and length, followed by its data. Records appear in the order in which the
+//! agent read the data.
 
-/// Part of a task's output that a record belongs to.
+/// The kind of task output that a record carries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Channel {
+pub enum CaptureChannel {
     /// Standard output.
     Stdout = 1,
     /// Standard error.
     Stderr = 2,
-    /// The header of an output: an encoded [`crate::files::Entry`].
+    /// Metadata of an output file: an encoded [`crate::files::FileEntry`].
     Entry = 3,
-    /// Bytes of the file that the last entry described.
+    /// Content of the file that the most recent entry describes.
     Content = 4,
 }
 
-/// Length of a record's header, in bytes: the channel, and the record's length as a little-endian u32.
+/// Length of a record header: one byte for the channel, then the data length as a little-endian `u32`.
 pub const HEADER_BYTES: usize = 5;
-/// Longest record without its header, in bytes.
+/// Maximum length of a record, excluding its header.
 pub const MAX_RECORD_BYTES: usize = 64 << 10;
 
-/// Makes a record's header.
-pub fn header(channel: Channel, length: u32) -> [u8; HEADER_BYTES] {
+/// Encodes a record header.
+pub fn encode_header(channel: CaptureChannel, length: u32) -> [u8; HEADER_BYTES] {
     let [a, b, c, d] = length.to_le_bytes();
     [channel as u8, a, b, c, d]
 }
 
-/// Reads the channel and the length from a header; None: it is no valid header.
-pub fn parse_header(bytes: [u8; HEADER_BYTES]) -> Option<(Channel, u32)> {
+/// Parses a record header into its channel and data length. Returns `None` if the header is invalid.
+pub fn parse_header(bytes: [u8; HEADER_BYTES]) -> Option<(CaptureChannel, u32)> {
     let [channel, a, b, c, d] = bytes;
     let length = u32::from_le_bytes([a, b, c, d]);
-    let known = [Channel::Stdout, Channel::Stderr, Channel::Entry, Channel::Content];
-    let channel = known.into_iter().find(|known| *known as u8 == channel)?;
+    let channels = [CaptureChannel::Stdout, CaptureChannel::Stderr, CaptureChannel::Entry, CaptureChannel::Content];
+    let channel = channels.into_iter().find(|candidate| *candidate as u8 == channel)?;
     (length as usize <= MAX_RECORD_BYTES).then_some((channel, length))
 }
 
-/// Splits a stream of records, which comes in pieces of any size.
+/// Incrementally splits a stream of records by channel. The stream may arrive in chunks of any size.
 #[derive(Debug, Default)]
-pub struct Splitter {
-    header: Vec<u8>,
-    /// The record under way, and how many of its bytes are still to come.
-    current: Option<(Channel, usize)>,
+pub struct RecordSplitter {
+    partial_header: Vec<u8>,
+    /// The channel and the remaining length of the record that is being read.
+    current_record: Option<(CaptureChannel, usize)>,
 }
 
-/// Error for a stream with something in it that is no record.
+/// The stream contains an invalid record header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the captured stdout and stderr are malformed")]
-pub struct NoRecord;
+pub struct InvalidRecord;
 
-impl Splitter {
-    /// Passes the bytes of records in this piece to `take`, each with its channel.
+impl RecordSplitter {
+    /// Consumes the next chunk of the stream, and calls `on_data` with the channel and data of each record in it.
     ///
     /// # Errors
-    /// Something in the piece is no record. Nothing after it can be read.
-    pub fn push(&mut self, mut piece: &[u8], mut take: impl FnMut(Channel, &[u8])) -> Result<(), NoRecord> {
-        while !piece.is_empty() {
-            match self.current.take() {
-                Some((channel, left)) => {
-                    let length = left.min(piece.len());
-                    take(channel, &piece[..length]);
-                    piece = &piece[length..];
-                    self.current = (left > length).then_some((channel, left - length));
+    /// Fails if a record header is invalid. The rest of the stream is then unreadable.
+    pub fn push(
+        &mut self,
+        mut chunk: &[u8],
+        mut on_data: impl FnMut(CaptureChannel, &[u8]),
+    ) -> Result<(), InvalidRecord> {
+        while !chunk.is_empty() {
+            match self.current_record.take() {
+                Some((channel, remaining_bytes)) => {
+                    let length = remaining_bytes.min(chunk.len());
+                    on_data(channel, &chunk[..length]);
+                    chunk = &chunk[length..];
+                    self.current_record = (remaining_bytes > length).then_some((channel, remaining_bytes - length));
                 }
-                None => piece = self.push_header(piece)?,
+                None => chunk = self.push_header(chunk)?,
             }
         }
         Ok(())
     }
 
-    fn push_header<'a>(&mut self, piece: &'a [u8]) -> Result<&'a [u8], NoRecord> {
-        let length = (HEADER_BYTES - self.header.len()).min(piece.len());
-        self.header.extend_from_slice(&piece[..length]);
-        if let Ok(header) = <[u8; HEADER_BYTES]>::try_from(&self.header[..]) {
-            self.header.clear();
-            let (channel, length) = parse_header(header).ok_or(NoRecord)?;
-            self.current = (length > 0).then_some((channel, length as usize));
+    fn push_header<'a>(&mut self, chunk: &'a [u8]) -> Result<&'a [u8], InvalidRecord> {
+        let length = (HEADER_BYTES - self.partial_header.len()).min(chunk.len());
+        self.partial_header.extend_from_slice(&chunk[..length]);
+        if let Ok(header) = <[u8; HEADER_BYTES]>::try_from(&self.partial_header[..]) {
+            self.partial_header.clear();
+            let (channel, length) = parse_header(header).ok_or(InvalidRecord)?;
+            self.current_record = (length > 0).then_some((channel, length as usize));
         }
-        Ok(&piece[length..])
+        Ok(&chunk[length..])
     }
 }
 
@@ -85,34 +91,40 @@ mod tests {
 
     use super::*;
 
-    fn split(pieces: &[&[u8]]) -> Result<(Vec<u8>, Vec<u8>), NoRecord> {
-        let mut out = Vec::new();
-        let mut err = Vec::new();
-        let mut splitter = Splitter::default();
-        for piece in pieces {
-            splitter.push(piece, |channel, bytes| match channel {
-                Channel::Stdout => out.extend_from_slice(bytes),
-                _ => err.extend_from_slice(bytes),
+    fn split(chunks: &[&[u8]]) -> Result<(Vec<u8>, Vec<u8>), InvalidRecord> {
+        let mut stdout = Vec::new();
+        let mut stderr = Vec::new();
+        let mut splitter = RecordSplitter::default();
+        for chunk in chunks {
+            splitter.push(chunk, |channel, bytes| match channel {
+                CaptureChannel::Stdout => stdout.extend_from_slice(bytes),
+                _ => stderr.extend_from_slice(bytes),
             })?;
         }
-        Ok((out, err))
+        Ok((stdout, stderr))
     }
 
     proptest! {
         #[test]
-        fn records_come_apart_however_they_are_cut(
+        fn splitter_handles_any_chunk_boundaries(
             records in proptest::collection::vec((any::<bool>(), proptest::collection::vec(any::<u8>(), 0..40)), 0..10),
-            size in 1..20_usize,
+            chunk_size in 1..20_usize,
         ) {
-            let (mut stream, mut out, mut err) = (Vec::new(), Vec::new(), Vec::new());
-            for (is_out, bytes) in &records {
-                let (channel, whole) = if *is_out { (Channel::Stdout, &mut out) } else { (Channel::Stderr, &mut err) };
-                stream.extend(header(channel, bytes.len() as u32));
+            let mut stream = Vec::new();
+            let mut stdout = Vec::new();
+            let mut stderr = Vec::new();
+            for (is_stdout, bytes) in &records {
+                let (channel, expected) = if *is_stdout {
+                    (CaptureChannel::Stdout, &mut stdout)
+                } else {
+                    (CaptureChannel::Stderr, &mut stderr)
+                };
+                stream.extend(encode_header(channel, bytes.len() as u32));
                 stream.extend(bytes);
-                whole.extend(bytes);
+                expected.extend(bytes);
             }
-            let pieces: Vec<&[u8]> = stream.chunks(size).collect();
-            prop_assert_eq!(split(&pieces), Ok((out, err)));
+            let chunks: Vec<&[u8]> = stream.chunks(chunk_size).collect();
+            prop_assert_eq!(split(&chunks), Ok((stdout, stderr)));
         }
     }
 }

@@ -1,7 +1,8 @@
-//! Message ↔ bytes. The only module that knows the encodings, bincode and postcard, so that each can be exchanged in one place.
+//! Serializes and deserializes messages. Only this module uses bincode and postcard, so either can be replaced in one
+//! place.
 //!
-//! bincode 2 without a limit lets a length in the input abort the process, and it accepts input with bytes left over.
-//! So every decoding here has a limit, and all input must be consumed.
+//! By default, bincode 2 trusts length prefixes, so a corrupt one can abort the process with a huge allocation. It also
+//! ignores trailing bytes. The decoders in this module therefore set a size limit and require all input to be consumed.
 
 use std::fmt::Display;
 
@@ -9,32 +10,32 @@ use bincode::config::{self, Configuration, Fixint, Limit, LittleEndian};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Longest encoded message, in bytes. The parameters of a kernel are the largest thing in any message.
+/// Maximum length of an encoded message. Kernel parameters are the largest part of any message.
 pub const MAX_MESSAGE_BYTES: usize = 1 << 20;
-/// Longest value in a file of titan's own, in bytes.
-pub const MAX_LONG_BYTES: usize = 1 << 30;
+/// Maximum length of an encoded value in one of Titan's internal files.
+pub const MAX_LARGE_VALUE_BYTES: usize = 1 << 30;
 
-/// Reason why a message can't be encoded, or bytes can't be decoded.
+/// An error from encoding or decoding a message.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the fields are what their names say")]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum CodecError {
-    /// The message is longer than it may be.
+    /// The message exceeds the size limit.
     #[error("cannot encode a message within the limit of {max_bytes} bytes: {cause}")]
     Encode { max_bytes: usize, cause: String },
-    /// The bytes aren't a message of this version.
+    /// The input is not a valid message in this protocol version.
     #[error("cannot decode a message of {bytes} bytes: {cause}")]
     Decode { bytes: usize, cause: String },
-    /// More bytes follow a complete message.
+    /// The input continues after a complete message.
     #[error("{extra} unexpected bytes after the end of a message")]
-    Trailing { extra: usize },
+    TrailingBytes { extra: usize },
 }
 
-const fn config<const MAX_BYTES: usize>() -> Configuration<LittleEndian, Fixint, Limit<MAX_BYTES>> {
+const fn bincode_config<const MAX_BYTES: usize>() -> Configuration<LittleEndian, Fixint, Limit<MAX_BYTES>> {
     config::standard().with_little_endian().with_fixed_int_encoding().with_limit::<MAX_BYTES>()
 }
 
-/// Returns an encoded value if it has at most `max_bytes`. The encoders themselves know no limit.
-fn bounded(max_bytes: usize, encoded: Result<Vec<u8>, impl Display>) -> Result<Vec<u8>, CodecError> {
+/// Rejects an encoded value that exceeds `max_bytes`. The encoders do not enforce a limit themselves.
+fn enforce_size_limit(max_bytes: usize, encoded: Result<Vec<u8>, impl Display>) -> Result<Vec<u8>, CodecError> {
     match encoded {
         Ok(bytes) if bytes.len() <= max_bytes => Ok(bytes),
         Ok(bytes) => Err(CodecError::Encode { max_bytes, cause: format!("the message is {} bytes long", bytes.len()) }),
@@ -42,11 +43,11 @@ fn bounded(max_bytes: usize, encoded: Result<Vec<u8>, impl Display>) -> Result<V
     }
 }
 
-/// Returns a decoded value if `bytes` has nothing after it.
-fn whole<T>(bytes: &[u8], decoded: Result<(T, usize), impl Display>) -> Result<T, CodecError> {
+/// Rejects a decoded value if the decoder did not consume all of `bytes`.
+fn reject_trailing_bytes<T>(bytes: &[u8], decoded: Result<(T, usize), impl Display>) -> Result<T, CodecError> {
     match decoded {
-        Ok((value, used)) if used == bytes.len() => Ok(value),
-        Ok((_, used)) => Err(CodecError::Trailing { extra: bytes.len() - used }),
+        Ok((value, consumed_bytes)) if consumed_bytes == bytes.len() => Ok(value),
+        Ok((_, consumed_bytes)) => Err(CodecError::TrailingBytes { extra: bytes.len() - consumed_bytes }),
         Err(error) => Err(CodecError::Decode { bytes: bytes.len(), cause: error.to_string() }),
     }
 }
@@ -54,56 +55,66 @@ fn whole<T>(bytes: &[u8], decoded: Result<(T, usize), impl Display>) -> Result<T
 /// Encodes a message.
 ///
 /// # Errors
-/// The message is longer than [`MAX_MESSAGE_BYTES`].
+/// Fails if the encoded message exceeds [`MAX_MESSAGE_BYTES`].
 pub fn encode<T: Serialize>(message: &T) -> Result<Vec<u8>, CodecError> {
-    bounded(MAX_MESSAGE_BYTES, bincode::serde::encode_to_vec(message, config::<MAX_MESSAGE_BYTES>()))
+    enforce_size_limit(MAX_MESSAGE_BYTES, bincode::serde::encode_to_vec(message, bincode_config::<MAX_MESSAGE_BYTES>()))
 }
 
 /// Decodes a message.
 ///
 /// # Errors
-/// The bytes are no such message, or more bytes follow it.
+/// Fails if the input is malformed or has trailing bytes.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
-    whole(bytes, bincode::serde::decode_from_slice(bytes, config::<MAX_MESSAGE_BYTES>()))
+    reject_trailing_bytes(bytes, bincode::serde::decode_from_slice(bytes, bincode_config::<MAX_MESSAGE_BYTES>()))
 }
 
-/// Encodes a value for a file of titan's own.
+/// Encodes a value that may exceed the message size limit, such as the content of an internal file.
 ///
 /// # Errors
-/// The value is longer than [`MAX_LONG_BYTES`].
-pub fn encode_long<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
-    bounded(MAX_LONG_BYTES, bincode::serde::encode_to_vec(value, config::<MAX_LONG_BYTES>()))
+/// Fails if the encoded value exceeds [`MAX_LARGE_VALUE_BYTES`].
+pub fn encode_large<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
+    enforce_size_limit(
+        MAX_LARGE_VALUE_BYTES,
+        bincode::serde::encode_to_vec(value, bincode_config::<MAX_LARGE_VALUE_BYTES>()),
+    )
 }
 
-/// Decodes a value that [`encode_long`] has encoded. Only for bytes whose checksum was right, because lengths in them are believed.
+/// Decodes the output of [`encode_large`].
+///
+/// Verify the input's checksum first: a corrupt length prefix can allocate up to [`MAX_LARGE_VALUE_BYTES`].
 ///
 /// # Errors
-/// The bytes are no such value, or more bytes follow it.
-pub fn decode_long<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
-    whole(bytes, bincode::serde::decode_from_slice(bytes, config::<MAX_LONG_BYTES>()))
+/// Fails if the input is malformed or has trailing bytes.
+pub fn decode_large<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
+    reject_trailing_bytes(bytes, bincode::serde::decode_from_slice(bytes, bincode_config::<MAX_LARGE_VALUE_BYTES>()))
 }
 
-/// Decodes a value that [`encode_long`] has encoded, and allocates at most `MAX_BYTES` whatever lengths it claims.
+/// Decodes the output of [`encode_large`], allocating at most `MAX_BYTES` regardless of its length prefixes.
 ///
 /// # Errors
-/// The bytes are no such value, or more bytes follow it.
+/// Fails if the input is malformed or has trailing bytes.
 pub fn decode_limited<T: DeserializeOwned, const MAX_BYTES: usize>(bytes: &[u8]) -> Result<T, CodecError> {
-    whole(bytes, bincode::serde::decode_from_slice(bytes, config::<MAX_BYTES>()))
+    reject_trailing_bytes(bytes, bincode::serde::decode_from_slice(bytes, bincode_config::<MAX_BYTES>()))
 }
 
-/// Encodes a value as [`encode`] does, but with numbers only as long as they need to be. This takes a third of the
-/// bytes and more time. It is for values that are kept in great numbers.
+/// Encodes a value with variable-length integers.
+///
+/// This is slower than [`encode`], but the output is about a third of the size. Use it for values that are stored in
+/// large numbers.
 ///
 /// # Errors
-/// The value is longer than [`MAX_MESSAGE_BYTES`].
+/// Fails if the encoded value exceeds [`MAX_MESSAGE_BYTES`].
 pub fn encode_compact<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
-    bounded(MAX_MESSAGE_BYTES, postcard::to_allocvec(value))
+    enforce_size_limit(MAX_MESSAGE_BYTES, postcard::to_allocvec(value))
 }
 
-/// Decodes a value that [`encode_compact`] has encoded.
+/// Decodes the output of [`encode_compact`].
 ///
 /// # Errors
-/// The bytes are no such value, or more bytes follow it.
+/// Fails if the input is malformed or has trailing bytes.
 pub fn decode_compact<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
-    whole(bytes, postcard::take_from_bytes(bytes).map(|(value, rest)| (value, bytes.len() - rest.len())))
+    reject_trailing_bytes(
+        bytes,
+        postcard::take_from_bytes(bytes).map(|(value, rest)| (value, bytes.len() - rest.len())),
+    )
 }

@@ -1,51 +1,55 @@
-//! Tasks that run a command: what they run, and how their process ended. Words, paths and values are bytes, because
-//! what a person typed isn't always UTF-8.
+//! Jobs and tasks that run a command, and the exit status of their processes.
+//!
+//! Arguments, paths and environment variables are byte strings, because user input is not always valid UTF-8.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::files::{BlobId, FileSet, OutputPattern};
-use crate::service::Service;
-pub use crate::word::{Blank, Word};
+pub use crate::command_arg::{AgentPlaceholder, CommandArg};
+use crate::files::{BlobId, FileSetId, OutputPattern};
+use crate::service::ServiceConfig;
 
-/// Line of sh between a setup script and the lines after it. It exits if the last command of the setup has failed.
-pub const SETUP_CHECK: &[u8] = b"\ncase $? in 0) ;; *) exit ;; esac\n";
+/// Shell code that is appended to a setup script. It exits the shell if the script's last command failed.
+pub const SETUP_STATUS_CHECK: &[u8] = b"\ncase $? in 0) ;; *) exit ;; esac\n";
 
-/// Variable that tells a setup where its copy of the shared inputs is.
-pub const SETUP_DIRECTORY: &str = "TITAN_SETUP_DIR";
-/// Variable that tells a setup where the job's Python environment is.
-pub const VENV_DIRECTORY: &str = "TITAN_VENV";
-/// Variable that tells a Python environment where the task's copy of the project is.
-pub const PROJECT_DIRECTORY: &str = "TITAN_PROJECT_DIR";
-/// Variable that lists the GPUs that tasks may use on a host.
-pub const GPU_LIST: &str = "TITAN_GPUS";
-/// Name of the resource that stands for a whole GPU.
+/// Environment variable that points a setup script to its copy of the job's shared inputs.
+pub const SETUP_DIR_ENV: &str = "TITAN_SETUP_DIR";
+/// Environment variable that points a setup script to the job's Python environment.
+pub const VENV_DIR_ENV: &str = "TITAN_VENV";
+/// Environment variable that points a Python environment to the task's copy of the project.
+pub const PROJECT_DIR_ENV: &str = "TITAN_PROJECT_DIR";
+/// Environment variable that lists the GPUs available to tasks on a host.
+pub const GPU_LIST_ENV: &str = "TITAN_GPUS";
+/// Name of the resource that counts entire GPUs.
 pub const GPU_RESOURCE: &str = "gpu";
 /// One GPU, in the unit of [`CommandJob::gpu_thousandths`].
-pub const WHOLE_GPU: u32 = 1_000;
-/// Path in the task directory at which the previous attempt's checkpoint arrives, as an archive.
-pub const CHECKPOINT_ARCHIVE: &[u8] = b".titan-checkpoint";
-/// Path of the entries that are not files in the task directory: their contents, in order, are the task's stdin.
-pub const STDIN_CHUNK: &[u8] = b".titan-stdin-chunk";
-/// Path of a symlink entry that is not created in the task directory. It points a local agent to the store that has the
-/// inputs whose files were replaced in the meantime.
-pub const VERSION_STORE: &[u8] = b".titan-version-store";
+pub const THOUSANDTHS_PER_GPU: u32 = 1_000;
+/// Reserved input path of the archive that contains the previous attempt's checkpoint.
+pub const CHECKPOINT_ARCHIVE_PATH: &[u8] = b".titan-checkpoint";
+/// Reserved input path for stdin data. Entries with this path are not created as files: their contents are concatenated
+/// to form the task's stdin.
+pub const STDIN_CHUNK_PATH: &[u8] = b".titan-stdin-chunk";
+/// Reserved input path of a symlink entry that is not created in the task directory. Its target is the version store,
+/// from which a local agent reads input files that have since been replaced.
+pub const VERSION_STORE_PATH: &[u8] = b".titan-version-store";
 
-/// Identifies a project directory across batches, so that a host can update its last copy instead of making a new one.
+/// Identifies a project directory across batches, so that a host can update its previous copy instead of creating a new
+/// one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProjectId(pub u64);
 
 /// A file or directory that is passed from one attempt of a task to the next.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Checkpoint {
-    /// Its path in the task directory.
+pub struct CheckpointConfig {
+    /// Path relative to the task directory.
     pub path: Vec<u8>,
-    /// Time between two saves while the task runs, in ms.
+    /// Interval between saves while the task runs.
     pub interval_ms: u64,
 }
 
-/// Value of an environment variable, or a script that sets some. It may hold a password, so only tasks see it and no log shows it.
+/// An environment variable's value or a setup script. Either may contain a password, so the `Debug` output is redacted
+/// to keep it out of logs.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Secret<T = Vec<u8>>(pub T);
 
@@ -58,87 +62,90 @@ impl<T> fmt::Debug for Secret<T> {
 /// Settings that all tasks of a command job share.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommandJob {
-    /// Name of the job, which is passed on to its tasks.
+    /// Job name, which is exposed to tasks.
     pub name: String,
-    /// Variables added to the agent's own environment, in order. A later value replaces an earlier one.
-    pub env: Vec<(Vec<u8>, Secret<Word>)>,
-    /// Script that each agent runs once under `sh` before its first task of the job. Tasks get the environment that it leaves.
+    /// Variables to add to the agent's environment. Later values override earlier ones.
+    pub env: Vec<(Vec<u8>, Secret<CommandArg>)>,
+    /// Script that each agent runs once with `sh`, before its first task of the job. Tasks inherit the resulting
+    /// environment.
     pub setup: Option<Secret>,
-    /// True if the setup gets a copy of the job's shared inputs, in the directory that [`SETUP_DIRECTORY`] names.
+    /// Whether the setup script gets a copy of the job's shared inputs, in the directory named by [`SETUP_DIR_ENV`].
     pub setup_has_inputs: bool,
-    /// The synced project, if the job has one. Of its outputs, only the files that a task has created or changed are sent.
+    /// The synced project, if any. Only the project files that a task creates or modifies are sent back.
     pub project: Option<ProjectId>,
-    /// The hash of the dependency files, if the job has a Python environment. It is already installed on the host.
+    /// Identifies the job's Python environment, if any, by the hash of its dependency files. The environment is already
+    /// installed on the host.
     pub venv: Option<BlobId>,
-    /// Folder in which tasks run.
-    pub workdir: Workdir,
-    /// Longest time that a task may run, in ms; 0: no limit.
+    /// Working directory of the tasks.
+    pub workdir: TaskWorkdir,
+    /// Maximum run time of a task, or 0 for no limit.
     pub timeout_ms: u64,
-    /// Time between SIGTERM and SIGKILL when a task is ended, in ms.
+    /// Grace period between SIGTERM and SIGKILL when a task is stopped.
     pub kill_after_ms: u64,
-    /// Number added to the niceness of tasks.
+    /// Increment to the niceness of tasks.
     pub nice: i32,
-    /// Cores that a task asks for and is kept on; 0: it asks for none.
+    /// Number of cores that each task requests and is pinned to, or 0 for no request.
     pub cpus: u32,
-    /// Resident memory at which a task's process tree is ended, in bytes; 0: no limit.
+    /// Resident memory at which a task's process tree is killed, or 0 for no limit.
     pub memory_bytes: u64,
-    /// Counted resources that a task asks for, by name.
+    /// Names and amounts of the custom resources that each task requests.
     pub resources: Vec<(String, u32)>,
-    /// GPUs that a task asks for, in thousandths of a device.
+    /// GPUs that each task requests, in thousandths of a device.
     pub gpu_thousandths: u32,
-    /// True if the output of tasks is wanted; otherwise it goes to /dev/null.
-    pub captures: bool,
-    /// Rules for a command that runs as long as others need it. None: it runs to its end.
-    pub service: Option<Box<Service>>,
-    /// Names of services that the tasks need.
-    pub needs: Vec<String>,
+    /// Whether to capture stdout and stderr. If false, they are redirected to `/dev/null`.
+    pub captures_output: bool,
+    /// Service settings, or `None` if the tasks run to completion.
+    pub service: Option<Box<ServiceConfig>>,
+    /// Names of the services that the tasks depend on.
+    pub required_services: Vec<String>,
 }
 
-/// Folder in which a command's tasks run.
+/// The working directory of a command job's tasks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Workdir {
+pub enum TaskWorkdir {
     /// The working directory of the agent.
     #[default]
     Inherited,
-    /// This folder on the host.
-    Folder(Vec<u8>),
-    /// A fresh folder for each attempt, which is removed with the attempt.
+    /// An explicit path on the host.
+    Path(Vec<u8>),
+    /// A new temporary directory for each attempt, which is removed with the attempt.
     Scratch,
 }
 
 /// The command that one task of a job runs, with its environment and files.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommandTask {
-    /// The program and its arguments; never empty.
-    pub words: Vec<Word>,
-    /// Number of the task as people and the task itself know it, from 1.
+    /// The program and its arguments. Never empty.
+    pub args: Vec<CommandArg>,
+    /// The 1-based task number that users and the task itself see.
     pub number: u64,
-    /// Variables added to the environment after those of the job.
-    pub env: Vec<(Vec<u8>, Secret<Word>)>,
-    /// Folder on the host in which the task runs; None: the folder that its job names.
-    pub folder: Option<Vec<u8>>,
-    /// File on the host that is the task's stdin; None: /dev/null.
+    /// Environment variables, which are applied after the job's.
+    pub env: Vec<(Vec<u8>, Secret<CommandArg>)>,
+    /// Working directory on the host. Overrides [`CommandJob::workdir`] if set.
+    pub workdir: Option<Vec<u8>>,
+    /// File on the host to use as stdin. Defaults to `/dev/null`.
     pub stdin: Option<Vec<u8>>,
-    /// Input files that are put into the task's folder before it starts. Their entries are sent before the task.
-    pub inputs: Vec<FileSet>,
-    /// Output files that the task has to leave in its folder.
+    /// Input files to create in the task directory before the task starts. The manager sends each set's entries before
+    /// the task.
+    pub inputs: Vec<FileSetId>,
+    /// Output files that the task must create in its directory.
     pub outputs: Vec<OutputPattern>,
     /// The task's checkpoint, if it has one.
-    pub checkpoint: Option<Checkpoint>,
+    pub checkpoint: Option<CheckpointConfig>,
 }
 
-/// Exit status and resource use of a process that has ended.
+/// Exit status and resource usage of a terminated process.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ProcessEnd {
-    /// Its exit code, if it exited.
-    pub exit: Option<i32>,
-    /// The signal that ended it, if one did.
+pub struct ProcessExit {
+    /// The exit code, if the process exited normally.
+    pub exit_code: Option<i32>,
+    /// The signal that terminated the process, if any.
     pub signal: Option<i32>,
-    /// Time from its start to its end, in µs.
+    /// Elapsed wall-clock time.
     pub wall_us: u64,
-    /// Time on processors, its waited-for children included, in µs.
+    /// CPU time of the process and its reaped children.
     pub cpu_us: u64,
-    /// Most resident memory of it or of one of its waited-for children, in bytes.
+    /// Largest peak resident set size among the process and its reaped children.
     pub max_rss_bytes: u64,
 }
 
@@ -147,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_shows_no_value_of_a_variable() {
+    fn debug_output_redacts_secret() {
         assert_eq!(format!("{:?}", (b"A", Secret(b"hunter2".to_vec()))), "([65], …)");
     }
 }

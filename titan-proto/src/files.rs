@@ -1,5 +1,6 @@
-//! Input and output files of tasks: entries of a task's folder, patterns of declared outputs, and checks that nothing
-//! leads out of that folder. Paths are bytes, relative to the folder, with `/` between names.
+//! Input and output files of tasks: file entries, output patterns and path traversal checks.
+//!
+//! Paths are `/`-separated byte strings, relative to the task directory.
 
 use std::fmt;
 use std::time::{Duration, SystemTime};
@@ -9,18 +10,18 @@ use serde::{Deserialize, Serialize};
 use crate::codec;
 use crate::id::{AttemptId, JobId};
 
-/// Most bytes of a blob that are asked for at once.
-pub const MAX_PIECE_BYTES: u64 = 1 << 20;
-/// The modes that an agent sends for outputs that have the default permissions of its host.
+/// Maximum number of bytes of a blob that an agent can fetch in one request.
+pub const MAX_BLOB_CHUNK_BYTES: u64 = 1 << 20;
+/// The modes that an agent reports for outputs that have the host's default permissions.
 pub const DEFAULT_MODES: [u32; 2] = [0o666, 0o777];
-/// Is added to one of the [`DEFAULT_MODES`] if the output really has that mode. A receiver may ignore it.
-pub const EXACT_MODE: u32 = 1 << 16;
-/// Is added to the mode of a directory that is one of the task's inputs and has not changed. A receiver may ignore it.
-pub const UNCHANGED_DIRECTORY: u32 = 1 << 17;
-/// Longest path in bytes, as on Linux.
+/// Mode flag for an output whose actual permissions equal one of the [`DEFAULT_MODES`]. Receivers may ignore it.
+pub const EXACT_MODE_FLAG: u32 = 1 << 16;
+/// Mode flag for an input directory that the task did not change. Receivers may ignore it.
+pub const UNCHANGED_DIR_FLAG: u32 = 1 << 17;
+/// Maximum path length, matching `PATH_MAX` on Linux.
 const MAX_PATH_BYTES: usize = 4_096;
 
-/// Name of a file's content: its SHA-256.
+/// Identifies file content by its SHA-256 hash.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct BlobId(pub [u8; 32]);
 
@@ -30,258 +31,280 @@ impl fmt::Display for BlobId {
     }
 }
 
-/// Name of a set of entries. The set is sent once, and those who need it refer to it by this name.
+/// Identifies a set of file entries. Each set is sent once, and tasks refer to it by this ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum FileSet {
+pub enum FileSetId {
     /// The inputs of all tasks of a job.
     Job(JobId),
-    /// The inputs of one attempt. The set goes with the attempt.
+    /// The inputs of one attempt. The set is dropped together with the attempt.
     Attempt(AttemptId),
 }
 
-/// A file, folder or link in a task's folder.
+/// A file, directory or symlink in a task directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
-    /// Its path in the task's folder.
-    pub place: Vec<u8>,
-    /// Its permissions: the lower 12 bits of `st_mode`. An output may also have [`EXACT_MODE`] or [`UNCHANGED_DIRECTORY`].
+pub struct FileEntry {
+    /// Path relative to the task directory.
+    pub path: Vec<u8>,
+    /// Permissions: the low 12 bits of `st_mode`. Outputs may also set [`EXACT_MODE_FLAG`] or [`UNCHANGED_DIR_FLAG`].
     pub mode: u32,
-    /// Time of its last change, in ns since 1970.
+    /// Modification time, relative to the Unix epoch.
     pub mtime_ns: i64,
-    /// Kind of the entry.
-    pub kind: EntryKind,
+    /// The file type.
+    pub kind: FileEntryKind,
 }
 
-/// Kind of an entry.
+/// The file type of a [`FileEntry`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "the fields are what their names say")]
-pub enum EntryKind {
-    /// A file.
-    File { bytes: u64, content: Content },
-    /// A folder; what is in it has entries of its own, which come later.
-    Folder,
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
+pub enum FileEntryKind {
+    /// A regular file.
+    File { bytes: u64, content: ContentSource },
+    /// A directory. Its children follow as separate entries.
+    Directory,
     /// A symbolic link.
-    Link { target: Vec<u8> },
+    Symlink { target: Vec<u8> },
 }
 
-/// Place where the bytes of a file are.
+/// Where the content of a file can be read from.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Content {
-    /// With the manager, which sends them to an agent that asks for this blob.
+pub enum ContentSource {
+    /// A blob that the agent fetches from the manager.
     Blob(BlobId),
-    /// In this file on the agent's own machine.
-    Here(Vec<u8>),
-    /// In the stream after the entry: a task's output.
-    Follows,
-    /// Like [`Content::Follows`], for an output that is one of the task's inputs and has not changed.
-    FollowsUnchanged,
-    /// In a file on the agent's own machine, from this offset on. The file may have changed since it was hashed.
+    /// The file at this path on the agent's machine.
+    LocalFile(Vec<u8>),
+    /// The bytes that follow the entry in the stream. Used for task outputs.
+    Inline,
+    /// Like [`ContentSource::Inline`], for an output that is also an unmodified input.
+    InlineUnchanged,
+    /// A range of a file on the agent's machine. The file may have changed since it was hashed.
     LocalBlob {
         /// The expected hash.
         blob: BlobId,
         /// The file's absolute path.
         path: Vec<u8>,
-        /// Position of the first byte.
+        /// Start of the range within the file.
         offset: u64,
     },
-    /// In a file on the agent's own machine, from this offset on. Only for [`crate::command::STDIN_CHUNK`].
+    /// A range of a file on the agent's machine, without a hash. Only used for [`crate::command::STDIN_CHUNK_PATH`].
     LocalRange {
         /// The file's absolute path.
         path: Vec<u8>,
-        /// Position of the first byte.
+        /// Start of the range within the file.
         offset: u64,
     },
 }
 
-/// Path prefix of the entries that are removals; see [`Entry::into_removal`].
+/// Path prefix of removal entries. See [`FileEntry::into_removal`].
 const REMOVAL_PREFIX: &[u8] = b".titan-removed/";
 
-/// Reserved path of an input that asks a synced task to send its changes in caches too, for its successors.
-pub const CACHE_REQUEST: &[u8] = b".titan-caches";
-/// Path prefix of the entries that mark caches; see [`Entry::cache_mark`].
-const CACHE_PREFIX: &[u8] = b".titan-caches/";
+/// Reserved input path that makes the agent include cache directories in a synced task's result, for use by dependent
+/// tasks.
+pub const CACHE_REQUEST_PATH: &[u8] = b".titan-caches";
+/// Path prefix of cache annotations. See [`FileEntry::cache_annotation`].
+const CACHE_ANNOTATION_PREFIX: &[u8] = b".titan-caches/";
 
-/// Returns true for the name of a cache that holds nobody's work, because Python's tools recreate it on every run.
-pub fn is_disposable_name(name: &[u8]) -> bool {
+/// Returns true if `name` is a cache directory that Python tools regenerate, and that therefore contains no user data.
+pub fn is_disposable_cache(name: &[u8]) -> bool {
     [&b"__pycache__"[..], b".pytest_cache", b".mypy_cache", b".ruff_cache"].contains(&name)
 }
 
-/// Returns true for a name that is neither synced nor downloaded by default: that of a cache or a repository.
+/// Returns true if `name` is a cache or repository directory. These are neither synced nor downloaded by default.
 pub fn is_cache_name(name: &[u8]) -> bool {
-    is_disposable_name(name) || [&b".git"[..], b".ipynb_checkpoints", b"node_modules"].contains(&name)
+    is_disposable_cache(name) || [&b".git"[..], b".ipynb_checkpoints", b"node_modules"].contains(&name)
 }
 
-/// Returns true for a path in a `.git` directory. A hook there would run on the machine that it is written to.
-pub fn is_in_repository(place: &[u8]) -> bool {
-    place.split(|byte| *byte == b'/').any(|name| name.eq_ignore_ascii_case(b".git"))
+/// Returns true if the path has a `.git` component. Writing to such a path could install a hook that runs on the
+/// receiving machine.
+pub fn is_in_git_dir(path: &[u8]) -> bool {
+    path.split(|byte| *byte == b'/').any(|name| name.eq_ignore_ascii_case(b".git"))
 }
 
-/// Suffixes of files that a database applies to itself when it is opened: those of SQLite and DuckDB.
-pub const JOURNAL_SUFFIXES: [&str; 4] = ["-journal", "-wal", "-shm", ".wal"];
+/// Suffixes of SQLite and DuckDB journal files, which the database replays when it is opened.
+pub const DATABASE_JOURNAL_SUFFIXES: [&str; 4] = ["-journal", "-wal", "-shm", ".wal"];
 
 /// Files that mark their directory as a cache or a virtual environment.
-pub const CACHE_MARKERS: [&str; 2] = ["CACHEDIR.TAG", "pyvenv.cfg"];
+pub const CACHE_MARKER_FILES: [&str; 2] = ["CACHEDIR.TAG", "pyvenv.cfg"];
 
-/// Returns the directories above a relative path, the outermost first.
-pub fn parents(place: &[u8]) -> impl DoubleEndedIterator<Item = &[u8]> {
-    place.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(at, _)| &place[..at])
+/// Iterates over the ancestor directories of a relative path, outermost first.
+pub fn parent_dirs(path: &[u8]) -> impl DoubleEndedIterator<Item = &[u8]> {
+    path.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(index, _)| &path[..index])
 }
 
-/// Returns the relative target for a symlink at `place` that points to `target`. Both are relative to the same directory.
-pub fn relative_target(place: &[u8], target: &[u8]) -> Vec<u8> {
-    let from: Vec<&[u8]> = place.split(|byte| *byte == b'/').collect();
-    let from = &from[..from.len() - 1];
-    let to: Vec<&[u8]> = target.split(|byte| *byte == b'/').filter(|name| !name.is_empty()).collect();
-    let common = from.iter().zip(&to).take_while(|(one, other)| one == other).count();
-    let names: Vec<&[u8]> =
-        std::iter::repeat_n(&b".."[..], from.len() - common).chain(to[common..].iter().copied()).collect();
-    if names.is_empty() { b".".to_vec() } else { names.join(&b'/') }
+/// Returns the relative path from a symlink at `link_path` to `target`. Both arguments must be relative to the same
+/// directory.
+pub fn relative_target(link_path: &[u8], target: &[u8]) -> Vec<u8> {
+    let link_dir: Vec<&[u8]> = link_path.split(|byte| *byte == b'/').collect();
+    let link_dir = &link_dir[..link_dir.len() - 1];
+    let target_components: Vec<&[u8]> =
+        target.split(|byte| *byte == b'/').filter(|component| !component.is_empty()).collect();
+    let common_len = link_dir.iter().zip(&target_components).take_while(|(a, b)| a == b).count();
+    let components: Vec<&[u8]> = std::iter::repeat_n(&b".."[..], link_dir.len() - common_len)
+        .chain(target_components[common_len..].iter().copied())
+        .collect();
+    if components.is_empty() { b".".to_vec() } else { components.join(&b'/') }
 }
 
-/// Converts nanoseconds since the Unix epoch. A time that the system cannot represent becomes the epoch.
-pub fn time_of(nanoseconds: i64) -> SystemTime {
+/// Converts nanoseconds since the Unix epoch to a `SystemTime`. Returns the epoch if the time is out of range.
+pub fn time_from_unix_nanos(nanoseconds: i64) -> SystemTime {
     let epoch = SystemTime::UNIX_EPOCH;
     let offset = Duration::from_nanos(nanoseconds.unsigned_abs());
     if nanoseconds < 0 { epoch.checked_sub(offset) } else { epoch.checked_add(offset) }.unwrap_or(epoch)
 }
 
-impl Entry {
-    /// Returns the entry of a directory with default metadata.
-    pub fn directory(place: Vec<u8>) -> Self {
-        Self { place, mode: 0o755, mtime_ns: 0, kind: EntryKind::Folder }
+impl FileEntry {
+    /// Creates a directory entry with default metadata.
+    pub fn directory(path: Vec<u8>) -> Self {
+        Self { path, mode: 0o755, mtime_ns: 0, kind: FileEntryKind::Directory }
     }
 
-    /// Turns the entry into a *removal*. Among a task's inputs, a removal hides a shared input. Among its outputs, it
-    /// describes an input that the task has changed or deleted, and no content follows.
+    /// Converts the entry into a *removal*.
     ///
-    /// A removal is an ordinary entry with a reserved path, so an agent of release 0.3.0 is unaffected by it.
+    /// In a task's inputs, a removal hides a shared input. In its outputs, a removal describes an input that the task
+    /// modified or deleted, and is not followed by content.
+    ///
+    /// Removals are encoded as ordinary entries under a reserved path, for compatibility with 0.3.0 agents.
     #[must_use]
     pub fn into_removal(self) -> Self {
-        Self { place: [REMOVAL_PREFIX, &self.place].concat(), ..self }
+        Self { path: [REMOVAL_PREFIX, &self.path].concat(), ..self }
     }
 
     /// Returns the path that this entry removes, if it is a removal.
-    pub fn removed_place(&self) -> Option<&[u8]> {
-        let has_content =
-            matches!(self.kind, EntryKind::File { content: Content::Follows | Content::FollowsUnchanged, .. });
-        self.place.strip_prefix(REMOVAL_PREFIX).filter(|place| !has_content && is_inside(place))
+    pub fn removed_path(&self) -> Option<&[u8]> {
+        let has_content = matches!(
+            self.kind,
+            FileEntryKind::File { content: ContentSource::Inline | ContentSource::InlineUnchanged, .. }
+        );
+        self.path.strip_prefix(REMOVAL_PREFIX).filter(|path| !has_content && is_safe_relative_path(path))
     }
 
-    /// Returns the entry that marks a directory as a cache, which tasks get but the project does not. In a task's result,
-    /// all entries from the first mark on belong to caches. Successors inherit the mark with them.
-    pub fn cache_mark(cache: &[u8]) -> Self {
-        Self::directory([CACHE_PREFIX, cache].concat())
+    /// Creates an entry that marks a directory as a cache. Caches are passed to tasks, but not written back to the
+    /// project.
+    ///
+    /// In a task's result, all entries from the first cache annotation onward belong to caches. Dependent tasks inherit
+    /// the annotation along with those entries.
+    pub fn cache_annotation(cache_dir: &[u8]) -> Self {
+        Self::directory([CACHE_ANNOTATION_PREFIX, cache_dir].concat())
     }
 
-    /// Returns the cache that this entry marks, if any.
-    pub fn marked_cache(&self) -> Option<&[u8]> {
-        self.place.strip_prefix(CACHE_PREFIX).filter(|_| self.kind == EntryKind::Folder)
+    /// Returns the cache directory that this entry marks, if it is a cache annotation.
+    pub fn annotated_cache(&self) -> Option<&[u8]> {
+        self.path.strip_prefix(CACHE_ANNOTATION_PREFIX).filter(|_| self.kind == FileEntryKind::Directory)
     }
 
-    /// Returns true if the entry only describes others, so that nothing is created for it.
+    /// Returns true if the entry only carries metadata and does not correspond to a file on disk.
     pub fn is_annotation(&self) -> bool {
-        let is_request = self.place == CACHE_REQUEST && self.kind == EntryKind::Folder;
-        is_request || self.removed_place().or(self.marked_cache()).is_some()
+        let is_request = self.path == CACHE_REQUEST_PATH && self.kind == FileEntryKind::Directory;
+        is_request || self.removed_path().or(self.annotated_cache()).is_some()
     }
 
-    /// Returns the hash of a file's content, if the entry has it.
+    /// Returns the hash of the file's content, if known.
     pub fn blob(&self) -> Option<BlobId> {
         match self.kind {
-            EntryKind::File { content: Content::Blob(blob) | Content::LocalBlob { blob, .. }, .. } => Some(blob),
+            FileEntryKind::File {
+                content: ContentSource::Blob(blob) | ContentSource::LocalBlob { blob, .. }, ..
+            } => Some(blob),
             _ => None,
         }
     }
 
-    /// Returns the time of its last change, or 1970 if the system can't represent that time.
+    /// Returns the modification time, or the Unix epoch if the time is out of range.
     pub fn modified(&self) -> SystemTime {
-        time_of(self.mtime_ns)
+        time_from_unix_nanos(self.mtime_ns)
     }
 
-    /// Returns what is wrong with the entry if it would lead out of its folder.
-    pub fn problem(&self) -> Option<String> {
-        if !is_inside(&self.place) {
-            return Some(format!("path {} is not inside the task directory", shown(&self.place)));
+    /// Returns an error message if the entry's path or symlink target escapes the task directory.
+    pub fn validation_error(&self) -> Option<String> {
+        if !is_safe_relative_path(&self.path) {
+            return Some(format!("path {} is not inside the task directory", quote_path(&self.path)));
         }
         match &self.kind {
-            EntryKind::Link { target } if !stays_inside(&self.place, target) => {
-                Some(format!("symlink {} points to {}, outside the task directory", shown(&self.place), shown(target)))
-            }
+            FileEntryKind::Symlink { target } if !is_safe_symlink(&self.path, target) => Some(format!(
+                "symlink {} points to {}, outside the task directory",
+                quote_path(&self.path),
+                quote_path(target)
+            )),
             _ => None,
         }
     }
 }
 
-/// Longest encoded entry in bytes: room for two paths and the other fields.
+/// Maximum length of an encoded entry. This is enough for two paths and the other fields.
 const MAX_ENTRY_BYTES: usize = 16 << 10;
 
-/// Encodes an entry for a stream: its length as a little-endian u32, then the entry. None: its paths are too long.
-pub fn encode_entry(entry: &Entry) -> Option<Vec<u8>> {
+/// Encodes an entry, prefixed with its length as a little-endian `u32`. Returns `None` if its paths are too long.
+pub fn encode_entry(entry: &FileEntry) -> Option<Vec<u8>> {
     let bytes = codec::encode(entry).ok().filter(|bytes| bytes.len() <= MAX_ENTRY_BYTES)?;
     Some([&(bytes.len() as u32).to_le_bytes()[..], &bytes].concat())
 }
 
-/// Reads entries from a stream that comes in pieces of any size.
+/// Incrementally decodes a stream of file entries. The stream may arrive in chunks of any size.
 #[derive(Debug, Default)]
-pub struct EntryReader {
-    bytes: Vec<u8>,
+pub struct FileEntryDecoder {
+    buffer: Vec<u8>,
 }
 
-/// Error for a stream with something in it that is no entry.
+/// The stream contains a malformed or oversized file entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the list of the task's outputs is malformed")]
-pub struct NoEntry;
+pub struct InvalidFileEntry;
 
-impl EntryReader {
-    /// Returns the entries that are complete with this piece.
+impl FileEntryDecoder {
+    /// Consumes the next chunk of the stream, and returns the entries that it completes.
     ///
     /// # Errors
-    /// Something in the piece is no entry. Nothing after it can be read.
-    pub fn push(&mut self, piece: &[u8]) -> Result<Vec<Entry>, NoEntry> {
-        self.bytes.extend_from_slice(piece);
+    /// Fails if an entry is malformed or too long. The rest of the stream is then unreadable.
+    pub fn push(&mut self, chunk: &[u8]) -> Result<Vec<FileEntry>, InvalidFileEntry> {
+        self.buffer.extend_from_slice(chunk);
         let mut entries = Vec::new();
-        while let Some((length, rest)) = self.bytes.split_first_chunk::<4>() {
+        while let Some((length, rest)) = self.buffer.split_first_chunk::<4>() {
             let length = u32::from_le_bytes(*length) as usize;
             if length > MAX_ENTRY_BYTES {
-                return Err(NoEntry);
+                return Err(InvalidFileEntry);
             }
             let Some(entry) = rest.get(..length) else { break };
-            entries.push(codec::decode(entry).map_err(|_| NoEntry)?);
-            self.bytes.drain(..4 + length);
+            entries.push(codec::decode(entry).map_err(|_| InvalidFileEntry)?);
+            self.buffer.drain(..4 + length);
         }
         Ok(entries)
     }
 }
 
-/// Formats a path for people.
-fn shown(path: &[u8]) -> String {
+/// Quotes and escapes a path for use in an error message.
+fn quote_path(path: &[u8]) -> String {
     format!("'{}'", String::from_utf8_lossy(path).escape_debug())
 }
 
-/// Returns true if a path leads to something below the folder that it is relative to. Looks at the text of the path alone.
-pub fn is_inside(place: &[u8]) -> bool {
-    let is_name = |name: &[u8]| !name.is_empty() && name != b"." && name != b"..";
-    place.len() <= MAX_PATH_BYTES && !place.contains(&0) && place.split(|byte| *byte == b'/').all(is_name)
+/// Returns true if the path is relative, normalized and strictly below its base directory. The check is purely lexical.
+pub fn is_safe_relative_path(path: &[u8]) -> bool {
+    let is_normal = |component: &[u8]| !component.is_empty() && component != b"." && component != b"..";
+    path.len() <= MAX_PATH_BYTES && !path.contains(&0) && path.split(|byte| *byte == b'/').all(is_normal)
 }
 
-/// Returns true if a link at `place` leads to something in the task's folder. A target with a `..` after another name
-/// is refused, because it can't be judged without looking at other links.
-pub fn stays_inside(place: &[u8], target: &[u8]) -> bool {
-    let depth = place.iter().filter(|byte| **byte == b'/').count();
-    let mut names = target.split(|byte| *byte == b'/').filter(|name| !name.is_empty() && *name != b".").peekable();
-    let mut ups = 0;
-    while names.next_if(|name| *name == b"..").is_some() {
-        ups += 1;
+/// Returns true if a symlink at `link_path` to `target` stays inside the task directory.
+///
+/// `..` is only allowed at the start of the target. After a normal component, its meaning depends on whether that
+/// component is itself a symlink.
+pub fn is_safe_symlink(link_path: &[u8], target: &[u8]) -> bool {
+    let depth = link_path.iter().filter(|byte| **byte == b'/').count();
+    let mut components =
+        target.split(|byte| *byte == b'/').filter(|component| !component.is_empty() && *component != b".").peekable();
+    let mut parent_steps = 0;
+    while components.next_if(|component| *component == b"..").is_some() {
+        parent_steps += 1;
     }
     let is_relative = !target.is_empty() && target[0] != b'/' && !target.contains(&0);
-    is_relative && target.len() <= MAX_PATH_BYTES && ups <= depth && names.all(|name| name != b"..")
+    is_relative
+        && target.len() <= MAX_PATH_BYTES
+        && parent_steps <= depth
+        && components.all(|component| component != b"..")
 }
 
-/// An output that a task declares: a path, or a pattern of paths. A folder stands for all that is in it.
+/// A path or glob that declares outputs of a task. A matching directory includes all of its contents.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OutputPattern {
-    /// The path or pattern. In a pattern a backslash stands before each special character that means itself.
+    /// The path or glob. In a glob, a backslash escapes the next character.
     pub text: Vec<u8>,
-    /// True if `*`, `?`, `[…]` and `**` in the text have their special meaning.
+    /// Whether `*`, `?`, `[…]` and `**` in `text` are wildcards.
     pub is_glob: bool,
 }
 
@@ -291,14 +314,14 @@ impl OutputPattern {
         Self { text: b"**".to_vec(), is_glob: true }
     }
 
-    /// Returns true if that path is declared, or is in a folder that is declared.
-    pub fn covers(&self, place: &[u8]) -> bool {
-        parents(place).chain([place]).any(|path| self.matches(path))
+    /// Returns true if the pattern matches the path or one of its ancestors.
+    pub fn covers(&self, path: &[u8]) -> bool {
+        parent_dirs(path).chain([path]).any(|prefix| self.matches(prefix))
     }
 
-    /// Returns true if that very path is declared.
-    pub fn matches(&self, place: &[u8]) -> bool {
-        if self.is_glob { fast_glob::glob_match(&self.text, place) } else { self.text == place }
+    /// Returns true if the pattern matches the path itself.
+    pub fn matches(&self, path: &[u8]) -> bool {
+        if self.is_glob { fast_glob::glob_match(&self.text, path) } else { self.text == path }
     }
 
     /// Returns a prefix of all paths that the pattern covers.
@@ -307,34 +330,35 @@ impl OutputPattern {
         self.text.split(is_special).next().unwrap_or_default()
     }
 
-    /// Returns the folder of the output, as far as it is known: the path without its last name, and only up to the
-    /// first name with a pattern in it.
-    pub fn known_folder(&self) -> Vec<u8> {
-        let names: Vec<&[u8]> = self.text.split(|byte| *byte == b'/').collect();
-        let known = names[..names.len() - 1].iter().take_while(|name| !self.is_glob || !has_glob(name));
-        let folder = known.copied().collect::<Vec<_>>().join(&b'/');
-        if self.is_glob { without_escapes(&folder) } else { folder }
+    /// Returns the deepest directory that contains all matches: the pattern's parent, up to the first component with a
+    /// wildcard.
+    pub fn base_dir(&self) -> Vec<u8> {
+        let components: Vec<&[u8]> = self.text.split(|byte| *byte == b'/').collect();
+        let literal_components =
+            components[..components.len() - 1].iter().take_while(|component| !self.is_glob || !has_glob(component));
+        let dir = literal_components.copied().collect::<Vec<_>>().join(&b'/');
+        if self.is_glob { unescape_glob(&dir) } else { dir }
     }
 }
 
-/// Returns true if a pattern has a special character that isn't escaped.
+/// Returns true if the pattern contains an unescaped wildcard.
 pub fn has_glob(text: &[u8]) -> bool {
     let mut bytes = text.iter();
     while let Some(byte) = bytes.next() {
-        let closed_by = |end: u8| bytes.as_slice().contains(&end);
+        let is_closed_by = |delimiter: u8| bytes.as_slice().contains(&delimiter);
         match byte {
             b'\\' => drop(bytes.next()),
             b'*' | b'?' => return true,
-            // An opening bracket without its closing one is an ordinary character.
-            b'[' if closed_by(b']') => return true,
-            b'{' if closed_by(b'}') => return true,
+            // An unclosed bracket is a literal character.
+            b'[' if is_closed_by(b']') => return true,
+            b'{' if is_closed_by(b'}') => return true,
             _ => {}
         }
     }
     false
 }
 
-/// Escapes a text, so that as a pattern it matches only itself.
+/// Escapes glob metacharacters, so that the resulting pattern matches only `text`.
 pub fn escape_glob(text: &[u8]) -> Vec<u8> {
     let mut escaped = Vec::with_capacity(text.len());
     for byte in text {
@@ -346,14 +370,14 @@ pub fn escape_glob(text: &[u8]) -> Vec<u8> {
     escaped
 }
 
-/// Removes the escapes from a pattern without special characters, which gives the path that it matches.
-pub fn without_escapes(text: &[u8]) -> Vec<u8> {
-    let mut plain = Vec::with_capacity(text.len());
+/// Converts a glob without wildcards to the path that it matches, by removing the escapes.
+pub fn unescape_glob(text: &[u8]) -> Vec<u8> {
+    let mut unescaped = Vec::with_capacity(text.len());
     let mut bytes = text.iter();
     while let Some(byte) = bytes.next() {
-        plain.push(if *byte == b'\\' { *bytes.next().unwrap_or(byte) } else { *byte });
+        unescaped.push(if *byte == b'\\' { *bytes.next().unwrap_or(byte) } else { *byte });
     }
-    plain
+    unescaped
 }
 
 #[cfg(test)]
@@ -367,29 +391,29 @@ mod tests {
     }
 
     #[test]
-    fn paths_that_leave_the_folder_are_told() {
-        for place in ["a", "a/b", ".a", "a..b", "\u{e4} \n"] {
-            assert!(is_inside(place.as_bytes()), "{place}");
+    fn escaping_paths_are_rejected() {
+        for path in ["a", "a/b", ".a", "a..b", "\u{e4} \n"] {
+            assert!(is_safe_relative_path(path.as_bytes()), "{path}");
         }
-        for place in ["", "/a", "a/", "a//b", "..", "a/../b", "./a", "a/.", "a\0b"] {
-            assert!(!is_inside(place.as_bytes()), "{place}");
-        }
-    }
-
-    #[test]
-    fn links_that_leave_the_folder_are_told() {
-        for (place, target) in [("l", "a"), ("d/l", "../a"), ("d/l", "./b/c"), ("d/e/l", "../../x")] {
-            assert!(stays_inside(place.as_bytes(), target.as_bytes()), "{place} -> {target}");
-        }
-        for (place, target) in [("l", ".."), ("l", "/etc"), ("d/l", "../../a"), ("l", ""), ("d/l", "b/../../c")] {
-            assert!(!stays_inside(place.as_bytes(), target.as_bytes()), "{place} -> {target}");
+        for path in ["", "/a", "a/", "a//b", "..", "a/../b", "./a", "a/.", "a\0b"] {
+            assert!(!is_safe_relative_path(path.as_bytes()), "{path}");
         }
     }
 
     #[test]
-    fn an_output_covers_what_is_in_its_folder() {
-        let plain = OutputPattern { text: b"out/a*".to_vec(), is_glob: false };
-        assert!(plain.covers(b"out/a*") && plain.covers(b"out/a*/b/c") && !plain.covers(b"out/ab"));
+    fn escaping_symlinks_are_rejected() {
+        for (link_path, target) in [("l", "a"), ("d/l", "../a"), ("d/l", "./b/c"), ("d/e/l", "../../x")] {
+            assert!(is_safe_symlink(link_path.as_bytes(), target.as_bytes()), "{link_path} -> {target}");
+        }
+        for (link_path, target) in [("l", ".."), ("l", "/etc"), ("d/l", "../../a"), ("l", ""), ("d/l", "b/../../c")] {
+            assert!(!is_safe_symlink(link_path.as_bytes(), target.as_bytes()), "{link_path} -> {target}");
+        }
+    }
+
+    #[test]
+    fn pattern_covers_contents_of_matching_directory() {
+        let literal = OutputPattern { text: b"out/a*".to_vec(), is_glob: false };
+        assert!(literal.covers(b"out/a*") && literal.covers(b"out/a*/b/c") && !literal.covers(b"out/ab"));
         assert!(glob("out/*.png").covers(b"out/x.png") && glob("out/*").covers(b"out/x/deep/er"));
         assert!(!has_glob(b"p[lain") && !has_glob(b"p{lain") && has_glob(b"p[l]ain"));
         assert!(!glob("out/*.png").covers(b"out/x/y.png") && !glob("out/*.png").covers(b"out"));
@@ -397,52 +421,53 @@ mod tests {
     }
 
     #[test]
-    fn the_known_folder_ends_before_the_first_pattern() {
-        assert_eq!(glob("a/b/*.png").known_folder(), b"a/b");
-        assert_eq!(glob("a/b*/c").known_folder(), b"a");
-        assert_eq!(glob("a\\*/c").known_folder(), b"a*");
-        assert_eq!(OutputPattern { text: b"a*/b".to_vec(), is_glob: false }.known_folder(), b"a*");
-        assert_eq!(glob("x").known_folder(), b"");
+    fn base_dir_ends_before_first_wildcard() {
+        assert_eq!(glob("a/b/*.png").base_dir(), b"a/b");
+        assert_eq!(glob("a/b*/c").base_dir(), b"a");
+        assert_eq!(glob("a\\*/c").base_dir(), b"a*");
+        assert_eq!(OutputPattern { text: b"a*/b".to_vec(), is_glob: false }.base_dir(), b"a*");
+        assert_eq!(glob("x").base_dir(), b"");
     }
 
     #[test]
-    fn entries_come_apart_however_they_are_cut() {
-        let file = |place: &str| Entry {
-            place: place.into(),
+    fn decoder_handles_any_chunk_boundaries() {
+        let file = |path: &str| FileEntry {
+            path: path.into(),
             mode: 0o644,
             mtime_ns: -1,
-            kind: EntryKind::File { bytes: 3, content: Content::Follows },
+            kind: FileEntryKind::File { bytes: 3, content: ContentSource::Inline },
         };
-        let stream: Vec<u8> = ["a", "b/c"].iter().flat_map(|place| encode_entry(&file(place)).unwrap()).collect();
-        for size in 1..stream.len() {
-            let mut reader = EntryReader::default();
-            let read: Vec<Entry> = stream.chunks(size).flat_map(|piece| reader.push(piece).unwrap()).collect();
-            assert_eq!(read, [file("a"), file("b/c")]);
+        let stream: Vec<u8> = ["a", "b/c"].iter().flat_map(|path| encode_entry(&file(path)).unwrap()).collect();
+        for chunk_size in 1..stream.len() {
+            let mut decoder = FileEntryDecoder::default();
+            let decoded: Vec<FileEntry> =
+                stream.chunks(chunk_size).flat_map(|chunk| decoder.push(chunk).unwrap()).collect();
+            assert_eq!(decoded, [file("a"), file("b/c")]);
         }
-        assert_eq!(EntryReader::default().push(&[255; 8]), Err(NoEntry));
+        assert_eq!(FileEntryDecoder::default().push(&[255; 8]), Err(InvalidFileEntry));
     }
 
     proptest! {
         #[test]
-        fn an_escaped_path_is_its_own_pattern(path in proptest::collection::vec(any::<u8>(), 0..30)) {
+        fn escaped_path_matches_itself(path in proptest::collection::vec(any::<u8>(), 0..30)) {
             let path: Vec<u8> = path.into_iter().filter(|byte| *byte != b'/').collect();
             let escaped = escape_glob(&path);
             prop_assert!(!has_glob(&escaped));
-            prop_assert_eq!(without_escapes(&escaped), path.clone());
+            prop_assert_eq!(unescape_glob(&escaped), path.clone());
             let pattern = OutputPattern { text: escaped, is_glob: true };
             prop_assert!(pattern.matches(&path));
         }
 
         #[test]
-        fn a_link_that_stays_leads_inside_by_its_words(place in "[a-c]{1,2}(/[a-c]){0,3}", target in "[a-c./]{0,12}") {
-            if stays_inside(place.as_bytes(), target.as_bytes()) {
-                let mut names: Vec<&str> = place.split('/').collect();
-                names.pop();
-                for name in target.split('/') {
-                    match name {
+        fn safe_symlink_stays_in_task_dir(link_path in "[a-c]{1,2}(/[a-c]){0,3}", target in "[a-c./]{0,12}") {
+            if is_safe_symlink(link_path.as_bytes(), target.as_bytes()) {
+                let mut components: Vec<&str> = link_path.split('/').collect();
+                components.pop();
+                for component in target.split('/') {
+                    match component {
                         "" | "." => {}
-                        ".." => prop_assert!(names.pop().is_some()),
-                        name => names.push(name),
+                        ".." => prop_assert!(components.pop().is_some()),
+                        component => components.push(component),
                     }
                 }
             }

@@ -1,69 +1,71 @@
-//! Bytes on a connection ↔ frames: a length, a checksum, a header, a payload of bounded size.
+//! Splits a connection's byte stream into length-prefixed, checksummed frames.
 //!
 //! ```text
-//! length u32 | crc32 u32 | kind u8 | sequence u64 | acknowledged u64 | payload      (little endian)
+//! length u32 | crc32 u32 | kind u8 | sequence u64 | ack_sequence u64 | payload      (little endian)
 //! ```
-//! The length counts the bytes after the checksum, and the checksum covers the same bytes. A Goodbye stands in the place of a frame and has
-//! bytes of its own (see [`crate::handshake`]): read as a length they are far beyond the bound.
+//! The length and the checksum both cover everything after the checksum.
+//!
+//! A Goodbye (see [`crate::handshake`]) may appear instead of a frame. The two cannot be confused, because the first
+//! bytes of a Goodbye would decode to a length far above the maximum.
 
 use bytes::{Buf, Bytes, BytesMut};
 
 use crate::codec::MAX_MESSAGE_BYTES;
 use crate::handshake::GOODBYE;
 
-/// Bytes of length and checksum.
+/// Combined size of the `length` and `crc32` fields.
 const PREFIX_BYTES: usize = 8;
-/// Bytes of kind, sequence number and acknowledgement.
+/// Combined size of the `kind`, `sequence` and `ack_sequence` fields.
 const HEADER_BYTES: usize = 17;
-/// Longest payload, in bytes: that of the longest message.
+/// Maximum payload length. Every message fits into a single frame.
 pub const MAX_PAYLOAD_BYTES: usize = MAX_MESSAGE_BYTES;
 
-/// Kind of a frame's content.
+/// The type of a frame's payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FrameKind {
-    /// One message, or nothing: a heartbeat.
+    /// One encoded message. An empty payload is a heartbeat.
     Control = 1,
-    /// The name of a stream (u64), and the next bytes of that stream.
+    /// A stream ID (`u64`), followed by the next chunk of that stream.
     Bulk = 2,
-    /// An acknowledgement without a payload and without a sequence number of its own.
+    /// A standalone acknowledgment, which has neither a payload nor a sequence number.
     Ack = 3,
 }
 
-/// One frame.
+/// A decoded frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Frame {
-    /// Kind of the payload.
+    /// The type of the payload.
     pub kind: FrameKind,
-    /// Place in the order of frames from this side, from 1; 0 for [`FrameKind::Ack`].
+    /// The sender's sequence number for this frame, starting at 1. Always 0 for [`FrameKind::Ack`].
     pub sequence: u64,
-    /// The last sequence number that the sender has seen from the other side.
-    pub acknowledged: u64,
-    /// The content. It shares its memory with the bytes that arrived together with it, which stay in memory as long as it does.
+    /// The last sequence number that the sender has received from its peer.
+    pub ack_sequence: u64,
+    /// A slice of the decoder's buffer. Holding on to it keeps that entire allocation alive.
     pub payload: Bytes,
 }
 
-/// One unit that was read from a connection.
+/// An item decoded from a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Received {
-    /// A frame whose checksum was right.
+pub enum WireItem {
+    /// A frame with a valid checksum.
     Frame(Frame),
-    /// The other side ends the session.
+    /// The peer is closing the session.
     Goodbye,
 }
 
-/// Reason why bytes are no frame. The connection can't be used any more.
+/// An error from decoding a frame. The connection must be closed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the fields are what their names say")]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum FrameError {
-    /// A length outside its bounds.
+    /// The length field is out of range.
     #[error("invalid frame length of {length} bytes (the maximum is {max})", max = HEADER_BYTES + MAX_PAYLOAD_BYTES)]
-    Length { length: usize },
-    /// The checksum is wrong: the frame was damaged on its way.
+    InvalidLength { length: usize },
+    /// The frame was corrupted in transit.
     #[error("frame checksum mismatch")]
-    Checksum,
-    /// A kind that this version doesn't know.
+    ChecksumMismatch,
+    /// The frame kind does not exist in this protocol version.
     #[error("unknown frame type {kind}")]
-    Kind { kind: u8 },
+    UnknownKind { kind: u8 },
 }
 
 impl FrameKind {
@@ -72,74 +74,75 @@ impl FrameKind {
             1 => Ok(Self::Control),
             2 => Ok(Self::Bulk),
             3 => Ok(Self::Ack),
-            kind => Err(FrameError::Kind { kind }),
+            kind => Err(FrameError::UnknownKind { kind }),
         }
     }
 }
 
-/// Appends a frame to `out`. Its payload is given in parts.
-pub fn write_frame(kind: FrameKind, sequence: u64, acknowledged: u64, payload: &[&[u8]], out: &mut Vec<u8>) {
+/// Appends a frame to `out`. Its payload is the concatenation of the slices in `payload`.
+pub fn write_frame(kind: FrameKind, sequence: u64, ack_sequence: u64, payload: &[&[u8]], out: &mut Vec<u8>) {
     let length: usize = payload.iter().map(|part| part.len()).sum();
-    assert!(length <= MAX_PAYLOAD_BYTES, "a payload is cut to size before it is framed");
+    assert!(length <= MAX_PAYLOAD_BYTES, "the payload exceeds the maximum frame size");
     let start = out.len();
     out.reserve(PREFIX_BYTES + HEADER_BYTES + length);
     out.extend_from_slice(&((HEADER_BYTES + length) as u32).to_le_bytes());
     out.extend_from_slice(&[0; 4]);
     out.push(kind as u8);
     out.extend_from_slice(&sequence.to_le_bytes());
-    out.extend_from_slice(&acknowledged.to_le_bytes());
+    out.extend_from_slice(&ack_sequence.to_le_bytes());
     payload.iter().for_each(|part| out.extend_from_slice(part));
     let crc = crc32fast::hash(&out[start + PREFIX_BYTES..]);
     out[start + 4..start + PREFIX_BYTES].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// Cuts a stream of bytes into frames. Holds at most one frame and what arrived with it.
+/// Incrementally decodes frames from a byte stream. Buffers at most one frame, plus the bytes that arrived with it.
 #[derive(Debug, Default)]
-pub struct Decoder {
+pub struct FrameDecoder {
     buffer: BytesMut,
 }
 
-impl Decoder {
-    /// Adds bytes that have arrived.
+impl FrameDecoder {
+    /// Appends received bytes to the buffer.
     pub fn push(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// Returns the buffer with room for so many more bytes, so that a caller can read into it without a copy.
-    pub fn room(&mut self, bytes: usize) -> &mut BytesMut {
-        self.buffer.reserve(bytes);
+    /// Reserves capacity for `additional_bytes` and returns the buffer, so that the caller can read into it without
+    /// copying.
+    pub fn read_buffer(&mut self, additional_bytes: usize) -> &mut BytesMut {
+        self.buffer.reserve(additional_bytes);
         &mut self.buffer
     }
 
-    /// Returns the next frame, or None until more bytes are there.
+    /// Decodes the next frame or Goodbye. Returns `None` if more bytes are needed.
     ///
     /// # Errors
-    /// The bytes are no frame; nothing after them can be trusted.
-    pub fn next_frame(&mut self) -> Result<Option<Received>, FrameError> {
+    /// Fails if the frame is invalid. The rest of the stream is then unreadable.
+    pub fn next_frame(&mut self) -> Result<Option<WireItem>, FrameError> {
         let bytes = &self.buffer[..];
         if bytes.len() < PREFIX_BYTES {
             return Ok(None);
         }
         if bytes.starts_with(GOODBYE) {
             self.buffer.advance(GOODBYE.len());
-            return Ok(Some(Received::Goodbye));
+            return Ok(Some(WireItem::Goodbye));
         }
         let mut rest = bytes;
         let length = rest.get_u32_le() as usize;
         let checksum = rest.get_u32_le();
         if !(HEADER_BYTES..=HEADER_BYTES + MAX_PAYLOAD_BYTES).contains(&length) {
-            return Err(FrameError::Length { length });
+            return Err(FrameError::InvalidLength { length });
         }
         let Some(mut body) = rest.get(..length) else { return Ok(None) };
         if crc32fast::hash(body) != checksum {
-            return Err(FrameError::Checksum);
+            return Err(FrameError::ChecksumMismatch);
         }
         let kind = FrameKind::from_byte(body.get_u8())?;
         let sequence = body.get_u64_le();
-        let acknowledged = body.get_u64_le();
+        let ack_sequence = body.get_u64_le();
         self.buffer.advance(PREFIX_BYTES + HEADER_BYTES);
         let payload = self.buffer.split_to(length - HEADER_BYTES).freeze();
-        Ok(Some(Received::Frame(Frame { kind, sequence, acknowledged, payload })))
+        Ok(Some(WireItem::Frame(Frame { kind, sequence, ack_sequence, payload })))
     }
 }
 
@@ -149,64 +152,64 @@ mod tests {
 
     use super::*;
 
-    fn framed(payload: &[u8]) -> Vec<u8> {
+    fn encode_frame(payload: &[u8]) -> Vec<u8> {
         let mut bytes = Vec::new();
         write_frame(FrameKind::Control, 7, 8, &[payload], &mut bytes);
         bytes
     }
 
     #[test]
-    fn a_frame_keeps_its_bytes() {
-        let bytes = framed(b"hi");
+    fn frame_encoding_is_stable() {
+        let bytes = encode_frame(b"hi");
         assert_eq!(&bytes[..4], &19u32.to_le_bytes());
         assert_eq!(bytes[8..], [1, 7, 0, 0, 0, 0, 0, 0, 0, 8, 0, 0, 0, 0, 0, 0, 0, b'h', b'i']);
     }
 
     #[test]
-    fn a_flipped_bit_anywhere_is_noticed_or_waited_for() {
-        let clean = framed(b"some payload");
-        for bit in 0..clean.len() * 8 {
-            let mut bytes = clean.clone();
+    fn flipped_bit_never_yields_frame() {
+        let original = encode_frame(b"some payload");
+        for bit in 0..original.len() * 8 {
+            let mut bytes = original.clone();
             bytes[bit / 8] ^= 1 << (bit % 8);
-            let mut decoder = Decoder::default();
+            let mut decoder = FrameDecoder::default();
             decoder.push(&bytes);
             assert!(!matches!(decoder.next_frame(), Ok(Some(_))), "bit {bit}");
         }
     }
 
     #[test]
-    fn a_goodbye_is_seen_between_frames() {
-        let mut decoder = Decoder::default();
-        decoder.push(&framed(b"x"));
+    fn goodbye_is_decoded_at_frame_boundary() {
+        let mut decoder = FrameDecoder::default();
+        decoder.push(&encode_frame(b"x"));
         decoder.push(GOODBYE);
-        assert!(matches!(decoder.next_frame(), Ok(Some(Received::Frame(_)))));
-        assert_eq!(decoder.next_frame(), Ok(Some(Received::Goodbye)));
+        assert!(matches!(decoder.next_frame(), Ok(Some(WireItem::Frame(_)))));
+        assert_eq!(decoder.next_frame(), Ok(Some(WireItem::Goodbye)));
         assert_eq!(decoder.next_frame(), Ok(None));
     }
 
     #[test]
-    fn a_huge_length_is_refused_at_once() {
-        let mut decoder = Decoder::default();
+    fn oversized_length_is_rejected_before_payload_arrives() {
+        let mut decoder = FrameDecoder::default();
         decoder.push(&[0xff; 8]);
-        assert!(matches!(decoder.next_frame(), Err(FrameError::Length { .. })));
+        assert!(matches!(decoder.next_frame(), Err(FrameError::InvalidLength { .. })));
     }
 
     proptest! {
         #[test]
-        fn frames_survive_any_cutting_of_the_stream(
+        fn decoder_handles_any_chunk_boundaries(
             payloads in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..300), 1..8),
-            cut in 1usize..64,
+            chunk_size in 1usize..64,
         ) {
-            let stream: Vec<u8> = payloads.iter().flat_map(|payload| framed(payload)).collect();
-            let mut decoder = Decoder::default();
-            let mut seen = Vec::new();
-            for piece in stream.chunks(cut) {
-                decoder.push(piece);
-                while let Some(Received::Frame(frame)) = decoder.next_frame().unwrap() {
-                    seen.push(frame.payload);
+            let stream: Vec<u8> = payloads.iter().flat_map(|payload| encode_frame(payload)).collect();
+            let mut decoder = FrameDecoder::default();
+            let mut decoded = Vec::new();
+            for chunk in stream.chunks(chunk_size) {
+                decoder.push(chunk);
+                while let Some(WireItem::Frame(frame)) = decoder.next_frame().unwrap() {
+                    decoded.push(frame.payload);
                 }
             }
-            prop_assert_eq!(seen, payloads);
+            prop_assert_eq!(decoded, payloads);
         }
     }
 }

@@ -1,8 +1,8 @@
-//! Requests that a host answers outside a session: fetching kept files, and installing Python environments.
+//! Requests that a host serves outside a session: downloading retained files and installing Python environments.
 //!
-//! The agent's executable serves them when its name argument is [`NAME`]. Each message is preceded by its length.
+//! The agent binary serves this protocol when it is started with [`HELPER_MODE_ARG`]. Each message is length-prefixed.
 
-#![expect(missing_docs, reason = "a field has a comment only if its name and type don't say everything")]
+#![expect(missing_docs, reason = "self-explanatory fields are not documented")]
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -11,64 +11,72 @@ use crate::codec::{self, CodecError};
 use crate::files::BlobId;
 use crate::id::{AttemptId, TaskId};
 
-/// The name argument that selects this protocol. It has the form of a rendezvous name, so programs that embed Titan accept it.
-pub const NAME: &str = "000000000000000000000000";
+/// The argument that starts the agent binary in helper mode. It is formatted like an agent's rendezvous name, so that
+/// programs that embed Titan accept it too.
+pub const HELPER_MODE_ARG: &str = "000000000000000000000000";
 
 /// A request to a host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Request {
-    /// Lists the attempts of a batch that have kept files. Answered by any number of [`Reply::Kept`], then [`Reply::Done`].
-    ListKept { key: u64 },
-    /// Downloads the files of an attempt. Answered by [`Reply::Data`] with the parts of an archive, then [`Reply::Done`].
-    SendKept { key: u64, task: TaskId, attempt: AttemptId },
-    /// Lists the Python interpreters that are available after the host's setup. Answered by [`Reply::Pythons`].
+pub enum HelperRequest {
+    /// Lists the attempts of a batch whose files the host has retained. Answered by any number of
+    /// [`HelperReply::Retained`], then [`HelperReply::Done`].
+    ListRetained { key: u64 },
+    /// Downloads the retained files of an attempt. Answered by an archive in [`HelperReply::Data`] chunks, then
+    /// [`HelperReply::Done`].
+    DownloadRetained { key: u64, task: TaskId, attempt: AttemptId },
+    /// Lists the Python interpreters that are available after running the host's setup script. Answered by
+    /// [`HelperReply::Pythons`].
     FindPythons { setup: Option<String> },
-    /// Selects an environment for the hosts with these names, and locks it. Answered by [`Reply::Done`] if it is cached, and
-    /// otherwise by [`Reply::Missing`].
+    /// Opens and locks the virtual environment for the named hosts. Answered by [`HelperReply::Done`] if the
+    /// environment is cached, and by [`HelperReply::VenvMissing`] otherwise.
     OpenVenv { key: BlobId, python: Python, hosts: Vec<String> },
-    /// Installs the packages of a `pylock.toml` with the host's own uv. Answered by [`Reply::Done`].
+    /// Installs the packages of a `pylock.toml` with the uv on the host. Answered by [`HelperReply::Done`].
     InstallLocked { lock: String },
-    /// The next part of an archive that is unpacked into the environment's `site-packages`. It has no answer.
+    /// The next chunk of an archive to unpack into the environment's `site-packages`. There is no reply.
     Data(Bytes),
-    /// Completes the environment, or adds the archive to a cached one, which an agent of 0.3.0 refuses. Answered by [`Reply::Done`].
+    /// Finalizes a new environment, or adds the archive to a cached one. A 0.3.0 agent rejects the latter. Answered by
+    /// [`HelperReply::Done`].
     FinishVenv,
 }
 
-/// An answer of a host.
+/// A host's reply to a [`HelperRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Reply {
+pub enum HelperReply {
     Done,
     Failed(String),
-    Kept(Vec<(TaskId, AttemptId)>),
+    Retained(Vec<(TaskId, AttemptId)>),
     Data(Bytes),
     /// The interpreters, in order of preference.
     Pythons(Vec<Python>),
-    Missing {
+    VenvMissing {
         has_uv: bool,
     },
 }
 
 /// A Python interpreter on a host.
+///
+/// The agent hashes the `Debug` output of this type to name cached environments, so renaming the type or a field
+/// invalidates them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Python {
     pub executable: String,
     pub version: [u32; 3],
     /// The CPU architecture, such as `x86_64`.
     pub machine: String,
-    /// The minor version of glibc; `None` for musl.
+    /// The minor version of glibc, or `None` for musl.
     pub glibc_minor: Option<u32>,
 }
 
-/// Encodes a message with its length.
+/// Encodes a message, prefixed with its length.
 ///
 /// # Errors
-/// The message exceeds [`codec::MAX_MESSAGE_BYTES`].
-pub fn frame(message: &impl Serialize) -> Result<Vec<u8>, CodecError> {
+/// Fails if the encoded message exceeds [`codec::MAX_MESSAGE_BYTES`].
+pub fn encode_frame(message: &impl Serialize) -> Result<Vec<u8>, CodecError> {
     let bytes = codec::encode_compact(message)?;
     Ok([&(bytes.len() as u32).to_le_bytes()[..], &bytes].concat())
 }
 
-/// Returns the length of the message that follows this prefix, or `None` if it exceeds the limit.
-pub fn length(prefix: [u8; 4]) -> Option<usize> {
+/// Parses a length prefix. Returns `None` if the length exceeds [`codec::MAX_MESSAGE_BYTES`].
+pub fn parse_length(prefix: [u8; 4]) -> Option<usize> {
     Some(u32::from_le_bytes(prefix) as usize).filter(|length| *length <= codec::MAX_MESSAGE_BYTES)
 }

@@ -1,29 +1,29 @@
-//! Names and numbers of batches, sessions, jobs, tasks and attempts.
+//! Identifiers of batches, sessions, jobs, tasks and attempts.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Name of a batch: 4 to 32 lower-case letters and digits.
+/// Identifies a batch. Consists of 4 to 32 lowercase ASCII letters and digits.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BatchId(String);
 
 impl BatchId {
-    /// Returns the text as a batch name, or None if it isn't a valid one.
+    /// Parses a batch ID. Returns `None` if the text is not a valid ID.
     pub fn parse(text: &str) -> Option<Self> {
-        let fits = (4..=32).contains(&text.len());
-        let plain = text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit());
-        (fits && plain).then(|| Self(text.to_owned()))
+        let has_valid_length = (4..=32).contains(&text.len());
+        let has_valid_chars = text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit());
+        (has_valid_length && has_valid_chars).then(|| Self(text.to_owned()))
     }
 
-    /// Makes a name of four characters from a random number. Letters and digits that look alike are left out.
+    /// Derives a four-character ID from a random number, avoiding easily confused characters such as `0` and `o`.
     pub fn from_random(random: u64) -> Self {
         const ALPHABET: &[u8; 32] = b"abcdefghjkmnpqrstuvwxyz23456789z";
-        let character = |place: u32| char::from(ALPHABET[(random >> (place * 5)) as usize % ALPHABET.len()]);
+        let character = |position: u32| char::from(ALPHABET[(random >> (position * 5)) as usize % ALPHABET.len()]);
         Self((0..4).map(character).collect())
     }
 
-    /// The name as text.
+    /// Returns the ID as a string slice.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -35,34 +35,34 @@ impl fmt::Display for BatchId {
     }
 }
 
-/// Number of a session: the conversation between one manager and one agent, over one or more connections.
+/// Identifies a session between one manager and one agent. A session can span several connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SessionId(pub u64);
 
-/// Number of a manager among those that have run the same batch, one after another. The manager with the higher epoch takes over.
+/// The generation number of a batch's manager. A manager with a higher epoch supersedes all earlier ones.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Epoch(pub u32);
 
-/// A job of a batch.
+/// Identifies a job within a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct JobId(pub u32);
 
-/// A task of a job.
+/// Identifies a task within a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TaskId {
-    /// The job.
+    /// The job that the task belongs to.
     pub job: JobId,
-    /// The task's place in the job, from 0.
+    /// The task's zero-based index within the job.
     pub index: u32,
 }
 
 impl TaskId {
-    /// Returns this task and the later ones of its job.
-    pub fn onwards(self) -> impl Iterator<Item = Self> {
+    /// Iterates over this ID and all following task IDs of the same job.
+    pub fn and_following(self) -> impl Iterator<Item = Self> {
         (self.index..=u32::MAX).map(move |index| Self { index, ..self })
     }
 
-    /// Parses the form in which a task is displayed.
+    /// Parses the `Display` format, `<job>.<index>`.
     pub fn parse(text: &str) -> Option<Self> {
         let (job, index) = text.split_once('.')?;
         Some(Self { job: JobId(job.parse().ok()?), index: index.parse().ok()? })
@@ -75,40 +75,40 @@ impl fmt::Display for TaskId {
     }
 }
 
-/// One try at a task. An outcome counts only if it names a live attempt.
+/// Identifies one execution of a task. The manager ignores outcomes of attempts that are no longer live.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct AttemptId {
     /// Epoch of the manager that started the attempt.
     pub epoch: Epoch,
-    /// Number of the attempt. It is unique within the epoch and never used again.
+    /// Unique within the epoch, and never reused.
     pub number: u32,
 }
 
-/// The bit that distinguishes the stream of an attempt's checkpoints from that of its result.
-const CHECKPOINT_STREAM: u64 = 1 << 63;
+/// The stream ID bit that distinguishes an attempt's checkpoint stream from its result stream.
+const CHECKPOINT_STREAM_BIT: u64 = 1 << 63;
 
 impl AttemptId {
-    /// Returns the number of the bulk stream on which this attempt's checkpoints are sent.
-    pub fn checkpoint_stream(self) -> u64 {
-        self.stream() | CHECKPOINT_STREAM
+    /// Returns the ID of the bulk stream that carries this attempt's checkpoints.
+    pub fn checkpoint_stream_id(self) -> u64 {
+        self.stream_id() | CHECKPOINT_STREAM_BIT
     }
 
-    /// Returns the attempt whose checkpoints a bulk stream carries, or `None` if it carries a result.
-    pub fn from_checkpoint_stream(stream: u64) -> Option<Self> {
-        (stream & CHECKPOINT_STREAM != 0).then(|| Self::from_stream(stream & !CHECKPOINT_STREAM))
+    /// Inverse of [`Self::checkpoint_stream_id`]. Returns `None` if the ID belongs to a result stream.
+    pub fn from_checkpoint_stream_id(stream_id: u64) -> Option<Self> {
+        (stream_id & CHECKPOINT_STREAM_BIT != 0).then(|| Self::from_stream_id(stream_id & !CHECKPOINT_STREAM_BIT))
     }
 
-    /// Returns the number that names this attempt's bulk stream on a session.
-    pub fn stream(self) -> u64 {
+    /// Returns the ID of the bulk stream that carries this attempt's result.
+    pub fn stream_id(self) -> u64 {
         u64::from(self.epoch.0) << 32 | u64::from(self.number)
     }
 
-    /// Returns the attempt whose bulk stream has this number.
-    pub fn from_stream(stream: u64) -> Self {
-        Self { epoch: Epoch((stream >> 32) as u32), number: stream as u32 }
+    /// Inverse of [`Self::stream_id`].
+    pub fn from_stream_id(stream_id: u64) -> Self {
+        Self { epoch: Epoch((stream_id >> 32) as u32), number: stream_id as u32 }
     }
 
-    /// Reads an attempt as it is written for people.
+    /// Parses the `Display` format, `<epoch>-<number>`.
     pub fn parse(text: &str) -> Option<Self> {
         let (epoch, number) = text.split_once('-')?;
         Some(Self { epoch: Epoch(epoch.parse().ok()?), number: number.parse().ok()? })
@@ -126,23 +126,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_attempt_and_its_stream_name_each_other() {
+    fn attempt_id_round_trips_through_stream_id() {
         let attempt = AttemptId { epoch: Epoch(7), number: u32::MAX };
-        assert_eq!(AttemptId::from_stream(attempt.stream()), attempt);
+        assert_eq!(AttemptId::from_stream_id(attempt.stream_id()), attempt);
     }
 
     #[test]
-    fn an_attempt_is_read_as_it_was_written() {
+    fn attempt_id_round_trips_through_display() {
         let attempt = AttemptId { epoch: Epoch(7), number: 12 };
         assert_eq!(AttemptId::parse(&attempt.to_string()), Some(attempt));
         assert_eq!(["", "7", "7-", "a-b"].map(AttemptId::parse), [None; 4]);
     }
 
     #[test]
-    fn a_batch_id_is_four_or_more_letters_and_digits() {
+    fn batch_id_requires_four_lowercase_alphanumerics() {
         assert!(BatchId::parse("k3f9").is_some());
-        for wrong in ["k3f", "K3F9", "k3f9/", "../x", ""] {
-            assert_eq!(BatchId::parse(wrong), None, "{wrong}");
+        for invalid in ["k3f", "K3F9", "k3f9/", "../x", ""] {
+            assert_eq!(BatchId::parse(invalid), None, "{invalid}");
         }
         assert!(BatchId::parse(BatchId::from_random(u64::MAX).as_str()).is_some());
     }

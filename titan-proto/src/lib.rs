@@ -1,25 +1,28 @@
-//! The protocol between titan and its agents: messages, their encoding, frames and sessions. Uses no socket, no clock and no file.
+//! The protocol between the manager and its agents: messages, encoding, framing and sessions.
+//!
+//! This crate performs no I/O and reads no clock. Callers pass in the received bytes and the current time.
 //!
 //! # Layout
-//! - [`id`]: the numbers and names that both sides use.
-//! - [`time`]: moments and spans, given to the logic as arguments.
-//! - [`message`]: the messages, one enum for each direction.
-//! - [`command`]: tasks that run a command, and how its process ended.
-//! - [`service`]: commands that run as long as others need them.
+//! - [`id`]: identifiers of batches, sessions, jobs, tasks and attempts.
+//! - [`time`]: monotonic timestamps.
+//! - [`message`]: the session messages, with one enum per direction.
+//! - [`command`]: jobs and tasks that run a command.
+//! - [`service`]: long-running commands that other jobs depend on.
 //! - [`files`]: input and output files of tasks.
-//! - [`capture`]: the output of a command task and the files that it left, as one stream.
-//! - [`helper`]: requests to a host outside a session.
-//! - [`codec`]: message ↔ bytes; the only module that knows bincode and postcard.
-//! - [`frame`]: bytes on a connection ↔ checked frames.
-//! - [`handshake`]: Hello and Goodbye, whose bytes are the same in all versions.
-//! - [`pacer`]: limits how much bulk data may be unacknowledged.
-//! - [`session`]: sequence numbers, acknowledgements and sending order; the same code on both sides.
+//! - [`capture`]: multiplexes a task's stdout, stderr and output files into one stream.
+//! - [`helper`]: requests that a host serves outside a session.
+//! - [`codec`]: serialization with bincode and postcard.
+//! - [`frame`]: length-prefixed, checksummed frames.
+//! - [`handshake`]: the Hello and Goodbye messages, whose format is the same in all versions.
+//! - [`pacer`]: congestion control for bulk data.
+//! - [`session`]: reliable, ordered delivery across reconnects.
 
 #![forbid(unsafe_code)]
 
 pub mod capture;
 pub mod codec;
 pub mod command;
+mod command_arg;
 pub mod files;
 pub mod frame;
 #[cfg(test)]
@@ -32,7 +35,6 @@ pub mod pacer;
 pub mod service;
 pub mod session;
 pub mod time;
-mod word;
 
-/// Version of everything after the handshake. A peer with any other version is refused.
+/// Version of the protocol that follows the handshake. A peer with a different version is rejected.
 pub const PROTOCOL_VERSION: u16 = 9;

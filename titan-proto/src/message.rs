@@ -1,321 +1,332 @@
-//! The messages, one enum for each direction. A change of any of them is a new protocol version.
+//! The messages of a session, with one enum per direction.
+//!
+//! Any change to their encoding requires a new [`crate::PROTOCOL_VERSION`].
 
-#![expect(missing_docs, reason = "a field has a comment only if its name and type don't say everything")]
+#![expect(missing_docs, reason = "self-explanatory fields are not documented")]
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::{CommandJob, CommandTask, ProcessEnd};
-use crate::files::{BlobId, Entry, FileSet};
+use crate::command::{CommandJob, CommandTask, ProcessExit};
+use crate::files::{BlobId, FileEntry, FileSetId};
 use crate::id::{AttemptId, JobId, TaskId};
-use crate::service::Endpoint;
+use crate::service::ServiceEndpoint;
 
 /// Messages from a manager to an agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ToAgent {
-    /// Settings of this session; always the first message.
-    Configure(Configure),
-    /// Describes the tasks of a job. Comes before the first of them is started.
-    Job { job: JobId, work: Work },
-    /// Run this task as soon as a slot is free.
+    /// Configures the session. Always the first message.
+    Configure(SessionConfig),
+    /// Defines a job. Sent before the job's first task.
+    DefineJob { job: JobId, payload: JobPayload },
+    /// Queues an attempt, to run as soon as a slot is free.
     Start {
         attempt: AttemptId,
         task: TaskId,
-        /// Number of this try at the task, from 1; lost tries count.
-        tried: u32,
-        /// The task's own work, beyond what its job says. The manager doesn't know it and says `OfJob`; the driver fills it in.
-        part: Part,
+        /// How many times the task has been attempted, including this attempt and lost ones.
+        attempt_count: u32,
+        /// The task-specific payload. The manager only sets a placeholder, which the driver replaces before sending.
+        payload: TaskPayload,
     },
-    /// Give an attempt back if it hasn't begun; the answer is `Recalled` or `AlreadyStarted`.
+    /// Withdraws an attempt that has not started yet. Answered by [`ToManager::Recalled`] or
+    /// [`ToManager::AlreadyStarted`].
     Recall { attempt: AttemptId },
-    /// Stop an attempt; its outcome is `Cancelled`, unless it ended before.
+    /// Stops an attempt. Its outcome is [`AttemptOutcome::Cancelled`], unless it has already finished.
     Cancel { attempt: AttemptId },
-    /// The outcome of an attempt is recorded: the agent can forget it.
+    /// Confirms that an attempt's outcome has been recorded, so the agent can discard it.
     Acknowledge { attempt: AttemptId },
-    /// Entries of a set of files. Several messages for one set add up. They come before a task that names the set.
-    Files { set: FileSet, entries: Vec<Entry> },
-    /// The answer to `Want`. The bytes came before this message, on the bulk stream that `Want` named.
-    Piece {
+    /// Appends entries to a file set. All entries are sent before any task that refers to the set.
+    Files { set: FileSetId, entries: Vec<FileEntry> },
+    /// Completes a request for a blob chunk. The data precedes this message on the requested bulk stream.
+    BlobChunkSent {
         stream: u64,
-        /// Reason why the bytes aren't there; None: they are.
+        /// Why the chunk could not be sent, or `None` on success.
         failure: Option<String>,
     },
-    /// An attempt of an earlier manager goes on for this one.
+    /// Takes over an attempt that a previous manager started.
     Adopt {
         attempt: AttemptId,
         task: TaskId,
-        /// Bytes of its stream that titan already has. The manager doesn't know the number and says 0; the driver fills it in.
-        have: u64,
+        /// Number of bytes of the result stream that have already been received. The manager sets this to 0, and the
+        /// driver fills in the real value.
+        received_bytes: u64,
     },
-    /// An attempt of an earlier manager doesn't count: the agent ends it and says nothing more about it.
+    /// Discards an attempt of a previous manager. The agent stops the attempt without reporting an outcome.
     Forget { attempt: AttemptId },
-    /// Tells where the ready replicas of a service are. It comes before the first task that needs them, and when they change.
-    Serving { service: String, endpoints: Vec<Endpoint> },
-    /// End a replica of a service gently, because nothing needs it any more. Its outcome is `Completed`, with the files that it leaves.
+    /// Lists the endpoints of a service's ready replicas. Sent before the first task that needs the service, and
+    /// whenever the endpoints change.
+    ServiceEndpoints { service: String, endpoints: Vec<ServiceEndpoint> },
+    /// Gracefully stops a service replica that is no longer needed. Its outcome is [`AttemptOutcome::Completed`], and
+    /// its output files are sent as usual.
     Retire { attempt: AttemptId },
-    /// Change the number of slots. Running attempts go on.
-    Slots { slots: u32 },
+    /// Changes the number of slots, without affecting running attempts.
+    SetSlots { slots: u32 },
 }
 
-/// An attempt that an agent has from an earlier manager: it runs, or has ended and its outcome wasn't acknowledged.
+/// An attempt that an agent still holds from a previous manager, because it is running or its outcome is
+/// unacknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Held {
+pub struct HeldAttempt {
     pub attempt: AttemptId,
     pub task: TaskId,
-    pub state: HeldState,
-    /// The first byte of its stream that the agent still has.
-    pub from: u64,
+    pub state: HeldAttemptState,
+    /// Offset of the first byte of the result stream that the agent can still send.
+    pub first_offset: u64,
 }
 
-/// State of an attempt that an agent has from an earlier manager.
+/// The state of a [`HeldAttempt`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum HeldState {
-    /// The attempt runs.
-    Runs,
-    /// The attempt has been told to stop, and may still run.
-    Stops,
-    /// The attempt has ended, and its outcome wasn't acknowledged.
-    Ended,
+pub enum HeldAttemptState {
+    /// The attempt is running.
+    Running,
+    /// The attempt was asked to stop, but may still be running.
+    Stopping,
+    /// The attempt has finished, but its outcome has not been acknowledged.
+    Finished,
 }
 
-/// Most attempts that one agent can hold. A peer that claims more is no agent.
-pub const MAX_HELD: usize = 1 << 14;
+/// Maximum number of attempts that an agent may hold. Reporting more is a protocol error.
+pub const MAX_HELD_ATTEMPTS: usize = 1 << 14;
 
-/// Most slots of one agent: far beyond what a machine can run, and few enough that counting them costs nothing.
+/// Maximum number of slots per agent. This is far more than a machine can use, but small enough to keep per-slot
+/// bookkeeping cheap.
 pub const MAX_SLOTS: u32 = 4_096;
 
-/// Settings that a manager sends when a session begins.
+/// Settings that the manager sends at the start of a session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Configure {
-    /// Name of the batch, which is passed on to tasks.
+pub struct SessionConfig {
+    /// The batch ID, which is exposed to tasks.
     pub batch: String,
-    /// Name of the host in that batch, which is passed on to tasks.
+    /// The host's name within the batch, which is exposed to tasks.
     pub host: String,
-    /// Number of tasks that may run at once.
+    /// Maximum number of concurrent tasks.
     pub slots: u32,
-    /// Longest time that a side sends nothing, in ms.
+    /// Maximum time that either side may stay silent before it sends a heartbeat.
     pub heartbeat_ms: u64,
-    /// Time that an agent works on without hearing from its manager, in ms.
+    /// How long the agent keeps running without contact with the manager.
     pub lease_ms: u64,
-    /// True if it ends with its channel too.
-    pub ends_with_channel: bool,
-    /// Approximate limit for the files that the host keeps for later batches, in bytes.
+    /// Whether the agent exits as soon as its connection closes.
+    pub exits_on_disconnect: bool,
+    /// Approximate size limit of the files that the host caches for later batches.
     pub cache_bytes: u64,
-    /// True if the agent is to send [`ToManager::Load`] about once a second.
+    /// Whether the agent should send [`ToManager::Load`] about once per second.
     pub reports_load: bool,
-    /// Name under which the host keeps files of this batch. Unlike the batch ID, it is unique across machines.
-    pub kept_key: u64,
-    /// Remaining time of the host's allocation, in ms.
-    pub time_left_ms: Option<u64>,
-    /// Number of GPUs that the cluster file or the allocation gives the host.
+    /// Key under which the host retains this batch's files. Unlike the batch ID, the key is unique across machines.
+    pub retention_key: u64,
+    /// Time until the host's allocation expires.
+    pub remaining_time_ms: Option<u64>,
+    /// Number of GPUs that the cluster file or the allocation assigns to the host.
     pub declared_gpus: Option<u32>,
-    /// True if the agent is to send [`ToManager::Gpus`].
+    /// Whether the agent should send [`ToManager::Gpus`].
     pub reports_gpus: bool,
 }
 
-/// The GPUs of a host that tasks may use.
+/// Availability of the GPUs that tasks may use on a host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GpuStatus {
     pub total: u32,
-    /// Number of devices that other processes occupy.
+    /// Number of devices in use by other processes.
     pub occupied: u32,
-    /// Names those devices and processes.
+    /// A human-readable description of the occupied devices and the processes that use them.
     pub reason: String,
 }
 
-/// Files of an attempt that its host keeps, because they were not downloaded.
+/// A summary of an attempt's files that remain on its host because they were not downloaded.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeptFiles {
+pub struct RetainedFiles {
     pub task: TaskId,
     pub attempt: AttemptId,
     pub files: u64,
     pub bytes: u64,
     /// The path of the largest file.
-    pub example: String,
+    pub largest_path: String,
 }
 
-/// The work that the tasks of a job have in common.
+/// The definition that all tasks of a job share.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Work {
-    /// A function that is built into the agent.
+pub enum JobPayload {
+    /// A computation that is built into the agent.
     Kernel {
         name: String,
-        /// Its parameters, which only the kernel can read.
+        /// Encoded parameters, which are opaque to everything but the kernel.
         params: Vec<u8>,
-        /// Longest time that a task may compute, in ms; 0: no limit.
+        /// Maximum run time of a task, or 0 for no limit.
         timeout_ms: u64,
     },
-    /// A program that is started; each task brings its own words.
+    /// An external command. Each task supplies its own arguments.
     Command(CommandJob),
 }
 
-/// The work of one task, beyond what its job says.
+/// The task-specific input that supplements a [`JobPayload`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Part {
-    /// A task of the job's kernel with the job's parameters. The task's index says which part it computes.
-    OfJob,
-    /// A task of one run of the job's kernel. Each run has its own parameters.
-    Run {
+pub enum TaskPayload {
+    /// A kernel task that uses the job's parameters. The task index selects the portion to compute.
+    JobKernel,
+    /// A kernel task in a job with several kernel runs, each of which has its own parameters.
+    KernelRun {
         /// The run's parameters.
         params: Vec<u8>,
-        /// The task's number in that run.
+        /// The task's index within the run.
         index: u32,
     },
-    /// A command.
+    /// A command task.
     Command(Box<CommandTask>),
 }
 
 /// Messages from an agent to its manager.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ToManager {
-    /// An attempt has left the queue and runs.
+    /// An attempt has left the queue and is running.
     Started { attempt: AttemptId },
-    /// An attempt has ended. Its result, if any, came before this on its bulk stream.
+    /// An attempt has finished. Its result, if any, precedes this message on the attempt's bulk stream.
     Finished {
         attempt: AttemptId,
-        outcome: Outcome,
-        /// Exit status and resource use of its process, if it had one.
-        process: Option<ProcessEnd>,
+        outcome: AttemptOutcome,
+        /// Exit status and resource usage, if the attempt ran a process.
+        process: Option<ProcessExit>,
     },
-    /// The answer to `Recall`: the attempt is given back and will never run.
+    /// Reply to [`ToAgent::Recall`]: the attempt was withdrawn and will never run.
     Recalled { attempt: AttemptId },
-    /// The answer to `Recall`: too late, it runs or has ended.
+    /// Reply to [`ToAgent::Recall`]: the attempt is already running or has finished.
     AlreadyStarted { attempt: AttemptId },
-    /// Load of the agent's machine.
+    /// Reports the load of the agent's machine.
     Load {
-        /// The load average over one minute, × 100.
+        /// The one-minute load average, multiplied by 100.
         load_hundredths: u32,
-        /// Memory that is available to new processes, in bytes.
+        /// Memory available to new processes.
         free_memory_bytes: u64,
     },
-    /// Asks for a part of a blob.
-    Want {
-        /// The bulk stream on which the part is to be sent. Its number hasn't been used before.
+    /// Requests a chunk of a blob.
+    RequestBlobChunk {
+        /// A previously unused ID for the bulk stream that will carry the chunk.
         stream: u64,
         blob: BlobId,
-        /// The part's first byte.
+        /// Start of the chunk within the blob.
         offset: u64,
-        /// The part's length, not above [`crate::files::MAX_PIECE_BYTES`].
+        /// Length of the chunk, at most [`crate::files::MAX_BLOB_CHUNK_BYTES`].
         bytes: u64,
     },
-    /// Lists the attempts that the agent has from an earlier manager. This is the first message to a manager of a later
-    /// epoch, and is never sent to another one.
-    Holds { held: Vec<Held> },
-    /// Changes the number of tasks for which the agent has room at once.
-    Room {
-        /// The new number: at least 1, and at most the agent's slots.
-        tasks: u32,
-        /// A sentence that says which resource is short; empty: none is.
+    /// Lists the attempts that the agent holds from a previous manager. Only sent after a takeover, as the first
+    /// message to the new manager.
+    HeldAttempts { attempts: Vec<HeldAttempt> },
+    /// Reports a change in the number of tasks that the agent can run concurrently.
+    CapacityChanged {
+        /// The new limit, between 1 and the agent's slot count.
+        max_tasks: u32,
+        /// Describes the resource shortage. Empty if there is none.
         reason: String,
     },
-    /// A task left processes running, and the agent ended them.
-    Left {
+    /// A task left processes running, and the agent killed them.
+    LeftoverProcesses {
         task: TaskId,
         /// Names of the programs that were left running.
-        names: String,
+        programs: String,
     },
-    /// A replica of a service is ready.
-    Ready { attempt: AttemptId, endpoint: Endpoint },
-    /// A replica of a service has written something.
-    Wrote {
+    /// A service replica has passed its readiness probe.
+    ReplicaReady { attempt: AttemptId, endpoint: ServiceEndpoint },
+    /// Forwards output of a service replica.
+    ReplicaOutput {
         task: TaskId,
         text: Vec<u8>,
-        /// Number of bytes before this that were left out, because they were too many.
-        missing: u64,
+        /// Number of preceding bytes that were dropped because the replica wrote too much.
+        dropped_bytes: u64,
     },
-    /// The host keeps files of an attempt. Comes before the attempt's outcome.
-    Kept(KeptFiles),
-    /// Ends a checkpoint, whose archive came on the attempt's checkpoint stream.
+    /// The host has retained files of an attempt. Sent before the attempt's outcome.
+    FilesRetained(RetainedFiles),
+    /// Completes a checkpoint. Its archive precedes this message on the attempt's checkpoint stream.
     Checkpoint {
         attempt: AttemptId,
         task: TaskId,
-        /// Length and CRC-32 of the archive; `None` if the save was abandoned.
+        /// Length and CRC-32 of the archive, or `None` if the save was abandoned.
         checksum: Option<(u64, u32)>,
     },
-    /// A message for the user that changes no outcome.
+    /// A warning for the user. It does not affect any outcome.
     Warning { text: String },
     /// Reports the host's GPUs, at the start of a session and whenever their status changes.
     Gpus(GpuStatus),
 }
 
-/// End of an attempt.
+/// How an attempt finished.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Outcome {
-    /// The attempt has made its result.
+pub enum AttemptOutcome {
+    /// The attempt succeeded and produced a result.
     Completed(ResultSummary),
-    /// The attempt has failed.
+    /// The attempt failed.
     Failed {
-        /// One sentence, cut to [`MAX_REASON_CHARS`].
+        /// A one-sentence explanation, truncated to [`MAX_REASON_CHARS`].
         reason: String,
-        /// The cause, as far as it can be told.
-        fault: Fault,
-        /// Summary of the output until the failure. The output came before this message on the attempt's bulk stream.
+        /// The most likely cause.
+        cause: FailureCause,
+        /// Summary of the partial output, which precedes this message on the attempt's bulk stream.
         result: Option<ResultSummary>,
     },
-    /// The attempt was told to stop.
+    /// The attempt was stopped on request.
     Cancelled,
 }
 
-/// Cause of a failure. It decides whether the try counts, and where the task is tried next.
+/// The cause of a failed attempt. It determines where the task is retried, and whether the attempt counts against the
+/// retry limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Fault {
-    /// The task itself: it would fail elsewhere too, and the try counts.
+pub enum FailureCause {
+    /// The task itself failed, and would fail on any host. Counts against the retry limit.
     Task,
-    /// The host lacks something that the task needs. The task is tried elsewhere, and the try doesn't count.
-    Host,
-    /// The job's setup fails on the host. None of its tasks can run there, and the try doesn't count.
+    /// The host lacks something that the task requires, so the task moves to another host. Does not count against the
+    /// retry limit.
+    HostUnsuitable,
+    /// The job's setup script failed, so none of the job's tasks can run on this host. Does not count against the retry
+    /// limit.
     Setup,
-    /// The host is in trouble at the moment (its disk, its memory). The task is tried on another host if there is one,
-    /// and then the try doesn't count.
-    Machine,
-    /// The inputs changed after they were listed, which is nobody's fault. They are listed again, a bounded number of
-    /// times, and those tries don't count.
-    Inputs,
-    /// The attempt did not start, because another process took the GPU. The task is queued again.
-    Busy,
-    /// The attempt was stopped and its checkpoint saved, because the allocation is about to end. The task is queued again.
+    /// The host has a temporary problem, for example with its disk or memory. Counts against the retry limit only if
+    /// the task cannot move to another host.
+    HostDegraded,
+    /// The inputs changed after they were listed. They are listed again a bounded number of times, and those attempts
+    /// do not count against the retry limit.
+    InputsChanged,
+    /// The attempt did not start because another process took the GPU. The task is requeued.
+    GpuBusy,
+    /// The attempt was checkpointed and stopped because the allocation is about to expire. The task is requeued.
     Preempted,
 }
 
-/// Length and CRC-32 of a result, by which its receiver knows that it is whole.
+/// Length and CRC-32 of a result, which let the receiver verify that the result is complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResultSummary {
     pub bytes: u64,
     pub crc: u32,
-    /// Time from its start to its end on the agent, in µs. 0: nothing has run.
+    /// Run time of the attempt as measured by the agent, or 0 if nothing ran.
     pub compute_us: u64,
 }
 
-/// Longest reason that is sent, in characters.
+/// Maximum length of a failure reason. Longer reasons are truncated.
 pub const MAX_REASON_CHARS: usize = 2_000;
 
-impl Outcome {
-    /// Makes a failure of the task, without a result. Its reason is cut to [`MAX_REASON_CHARS`].
+impl AttemptOutcome {
+    /// Creates a failure that is caused by the task itself and has no result.
     pub fn failed(reason: impl AsRef<str>) -> Self {
-        Self::Failed { reason: cut(reason), fault: Fault::Task, result: None }
+        Self::Failed { reason: truncate_reason(reason), cause: FailureCause::Task, result: None }
     }
 
-    /// Makes a failure with [`Fault::Host`].
-    pub fn failed_by_host(reason: impl AsRef<str>) -> Self {
-        Self::Failed { reason: cut(reason), fault: Fault::Host, result: None }
+    /// Creates a failure for a host that lacks something that the task requires.
+    pub fn host_unsuitable(reason: impl AsRef<str>) -> Self {
+        Self::Failed { reason: truncate_reason(reason), cause: FailureCause::HostUnsuitable, result: None }
     }
 
-    /// Makes a failure with [`Fault::Machine`], which may pass.
-    pub fn failed_by_machine(reason: impl AsRef<str>) -> Self {
-        Self::Failed { reason: cut(reason), fault: Fault::Machine, result: None }
+    /// Creates a failure for a temporary problem on the host.
+    pub fn host_degraded(reason: impl AsRef<str>) -> Self {
+        Self::Failed { reason: truncate_reason(reason), cause: FailureCause::HostDegraded, result: None }
     }
 
-    /// Makes the failure of an attempt that has run nothing, because its inputs were renamed, removed or changed after
-    /// they had been listed.
-    pub fn inputs_moved(reason: impl AsRef<str>) -> Self {
-        Self::Failed { reason: cut(reason), fault: Fault::Inputs, result: None }
+    /// Creates a failure for an attempt that never ran, because its inputs were renamed, removed or modified after they
+    /// were listed.
+    pub fn inputs_changed(reason: impl AsRef<str>) -> Self {
+        Self::Failed { reason: truncate_reason(reason), cause: FailureCause::InputsChanged, result: None }
     }
 
-    /// Makes a failure of the job's setup on this host.
+    /// Creates a failure for a job whose setup script failed on this host.
     pub fn setup_failed(reason: impl AsRef<str>) -> Self {
-        Self::Failed { reason: cut(reason), fault: Fault::Setup, result: None }
+        Self::Failed { reason: truncate_reason(reason), cause: FailureCause::Setup, result: None }
     }
 
-    /// Returns the summary of what came on its bulk stream, if its receiver has to check that.
+    /// Returns the summary against which the receiver must verify the attempt's bulk stream, if any.
     pub fn result(&self) -> Option<ResultSummary> {
         match self {
             Self::Completed(summary) => Some(*summary),
@@ -325,7 +336,7 @@ impl Outcome {
     }
 }
 
-fn cut(reason: impl AsRef<str>) -> String {
+fn truncate_reason(reason: impl AsRef<str>) -> String {
     reason.as_ref().chars().take(MAX_REASON_CHARS).collect()
 }
 

@@ -1,118 +1,125 @@
-//! Limits how much bulk data may be sent without an acknowledgement: the measured rate × (round trip + 50 ms). So a
-//! slow link's own buffers never hold more than about 50 ms of it, and control messages pass at once.
+//! Congestion control for bulk data.
 //!
-//! The rate is measured as BBR does (Cardwell et al., "BBR: Congestion-Based Congestion Control", 2016): the bytes that
-//! were delivered between a frame's sending and its acknowledgement, divided by that time.
+//! The window of unacknowledged bytes is the delivery rate × (round-trip time + 50 ms). A slow link therefore buffers
+//! only about 50 ms of bulk data, and control messages are not stuck behind a long queue.
+//!
+//! The delivery rate is sampled as in BBR (Cardwell et al., "BBR: Congestion-Based Congestion Control", 2016): the
+//! bytes delivered between sending a frame and receiving its acknowledgment, divided by that interval.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::time::Timestamp;
 
-/// Part of the window that stands in queues on the way.
-const QUEUE_SPAN: Duration = Duration::from_millis(50);
-/// Smallest window: two frames, so that a rate can be measured at all.
+/// Queuing delay that the window allows on top of the round-trip time.
+const TARGET_QUEUE_DELAY: Duration = Duration::from_millis(50);
+/// Minimum window size. Measuring a rate requires at least two bulk frames in flight.
 pub const MIN_WINDOW_BYTES: u64 = 32 << 10;
-/// Largest window, however fast the link is, because unacknowledged data stays in memory.
+/// Maximum window size, which bounds the memory used by unacknowledged data.
 pub const MAX_WINDOW_BYTES: u64 = 8 << 20;
-/// Window before anything has been measured.
+/// Window size before the first rate sample.
 const INITIAL_WINDOW_BYTES: u64 = 64 << 10;
-/// Time after which the shortest round trip is measured anew, since routes change.
-const ROUND_TRIP_MEMORY: Duration = Duration::from_secs(10);
+/// How long a minimum round-trip time stays valid. It expires because routes can change.
+const MIN_RTT_LIFETIME: Duration = Duration::from_secs(10);
 
-/// Measures a connection and bounds what is in flight on it.
+/// Estimates a connection's delivery rate and round-trip time, and limits the bytes in flight accordingly.
 #[derive(Debug)]
 pub struct Pacer {
-    in_flight: VecDeque<Flight>,
+    in_flight: VecDeque<InFlightFrame>,
     in_flight_bytes: u64,
     delivered_bytes: u64,
-    delivered_at: Timestamp,
+    /// Time of the last delivery, or of the first send after an idle period.
+    last_delivery_at: Timestamp,
     rate_bytes_per_s: u64,
-    round_trip: Option<(Duration, Timestamp)>,
+    /// The lowest recent round-trip time, and when it was measured.
+    min_rtt_sample: Option<(Duration, Timestamp)>,
     window_bytes: u64,
 }
 
 #[derive(Debug)]
-struct Flight {
+struct InFlightFrame {
     sequence: u64,
     bytes: u64,
     sent_at: Timestamp,
-    delivered_before: u64,
-    delivered_before_at: Timestamp,
-    filled_window: bool,
+    /// The pacer's `delivered_bytes` when this frame was sent.
+    prior_delivered_bytes: u64,
+    /// The pacer's `last_delivery_at` when this frame was sent.
+    prior_delivery_at: Timestamp,
+    /// Whether more than half of the window was in use when this frame was sent.
+    is_window_limited: bool,
 }
 
 impl Pacer {
-    /// Starts to measure a connection that begins at `now`.
+    /// Creates a pacer for a connection that was established at `now`.
     pub fn new(now: Timestamp) -> Self {
         Self {
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
             delivered_bytes: 0,
-            delivered_at: now,
+            last_delivery_at: now,
             rate_bytes_per_s: 0,
-            round_trip: None,
+            min_rtt_sample: None,
             window_bytes: INITIAL_WINDOW_BYTES,
         }
     }
 
-    /// Returns true if another bulk frame of that size may be sent now, and counts it as sent.
-    pub fn admits(&mut self, now: Timestamp, sequence: u64, bytes: usize) -> bool {
+    /// Records a bulk frame as sent if the window allows it. Returns false if the frame has to wait.
+    pub fn try_send(&mut self, now: Timestamp, sequence: u64, bytes: usize) -> bool {
         if !self.in_flight.is_empty() && self.in_flight_bytes + bytes as u64 > self.window_bytes {
             return false;
         }
         if self.in_flight.is_empty() {
-            self.delivered_at = now;
+            self.last_delivery_at = now;
         }
         self.in_flight_bytes += bytes as u64;
-        self.in_flight.push_back(Flight {
+        self.in_flight.push_back(InFlightFrame {
             sequence,
             bytes: bytes as u64,
             sent_at: now,
-            delivered_before: self.delivered_bytes,
-            delivered_before_at: self.delivered_at,
-            filled_window: self.in_flight_bytes * 2 > self.window_bytes,
+            prior_delivered_bytes: self.delivered_bytes,
+            prior_delivery_at: self.last_delivery_at,
+            is_window_limited: self.in_flight_bytes * 2 > self.window_bytes,
         });
         true
     }
 
-    /// Notes that the other side has seen everything up to `sequence`.
+    /// Records that the peer has received all frames up to `sequence`.
     pub fn on_acknowledged(&mut self, now: Timestamp, sequence: u64) {
-        let mut newest = None;
-        while let Some(flight) = self.in_flight.pop_front_if(|flight| flight.sequence <= sequence) {
-            self.in_flight_bytes -= flight.bytes;
-            self.delivered_bytes += flight.bytes;
-            newest = Some(flight);
+        let mut newest_acked = None;
+        while let Some(frame) = self.in_flight.pop_front_if(|frame| frame.sequence <= sequence) {
+            self.in_flight_bytes -= frame.bytes;
+            self.delivered_bytes += frame.bytes;
+            newest_acked = Some(frame);
         }
-        if let Some(flight) = newest {
-            self.delivered_at = now;
-            self.measure(now, &flight);
+        if let Some(frame) = newest_acked {
+            self.last_delivery_at = now;
+            self.update_window(now, &frame);
         }
     }
 
-    fn measure(&mut self, now: Timestamp, flight: &Flight) {
-        let trip = now.since(flight.sent_at);
-        match self.round_trip {
-            Some((shortest, at)) if trip > shortest && now.since(at) < ROUND_TRIP_MEMORY => {}
-            _ => self.round_trip = Some((trip, now)),
+    fn update_window(&mut self, now: Timestamp, frame: &InFlightFrame) {
+        let rtt = now.since(frame.sent_at);
+        match self.min_rtt_sample {
+            Some((min_rtt, measured_at)) if rtt > min_rtt && now.since(measured_at) < MIN_RTT_LIFETIME => {}
+            _ => self.min_rtt_sample = Some((rtt, now)),
         }
-        let span_us = now.since(flight.delivered_before_at).as_micros().max(1);
-        let delivered = u128::from(self.delivered_bytes - flight.delivered_before);
-        let sample = u64::try_from(delivered * 1_000_000 / span_us).unwrap_or(u64::MAX);
-        if sample > self.rate_bytes_per_s {
-            self.rate_bytes_per_s = sample;
-        } else if flight.filled_window {
-            // A sample taken with little in flight says nothing of the link.
-            self.rate_bytes_per_s -= (self.rate_bytes_per_s - sample) / 8;
+        let interval_us = now.since(frame.prior_delivery_at).as_micros().max(1);
+        let interval_bytes = u128::from(self.delivered_bytes - frame.prior_delivered_bytes);
+        let rate_sample = u64::try_from(interval_bytes * 1_000_000 / interval_us).unwrap_or(u64::MAX);
+        if rate_sample > self.rate_bytes_per_s {
+            self.rate_bytes_per_s = rate_sample;
+        } else if frame.is_window_limited {
+            // A sample from a mostly empty window underestimates the link, so it must not lower the rate.
+            self.rate_bytes_per_s -= (self.rate_bytes_per_s - rate_sample) / 8;
         }
-        let span = self.round_trip() + QUEUE_SPAN;
-        let window = u128::from(self.rate_bytes_per_s) * span.as_micros() / 1_000_000;
+        let target_delay = self.min_rtt() + TARGET_QUEUE_DELAY;
+        let window = u128::from(self.rate_bytes_per_s) * target_delay.as_micros() / 1_000_000;
         self.window_bytes = u64::try_from(window).unwrap_or(u64::MAX).clamp(MIN_WINDOW_BYTES, MAX_WINDOW_BYTES);
     }
 
-    /// The shortest round trip measured lately; zero before the first.
-    fn round_trip(&self) -> Duration {
-        self.round_trip.map_or(Duration::ZERO, |(shortest, _)| shortest)
+    /// Returns the lowest recent round-trip time, or zero before the first sample.
+    fn min_rtt(&self) -> Duration {
+        self.min_rtt_sample.map_or(Duration::ZERO, |(min_rtt, _)| min_rtt)
     }
 }
 
@@ -120,50 +127,54 @@ impl Pacer {
 mod tests {
     use super::*;
 
-    const FRAME: usize = 16 << 10;
+    const FRAME_BYTES: usize = 16 << 10;
 
-    /// Sends as much as the pacer allows over a link of that rate and round trip for that time. Returns two values for the last half of the
-    /// time: the longest time that a byte stood in the link's queue, and the share of the link's rate that was used.
-    fn drive(rate_bytes_per_s: u64, round_trip: Duration, span: Duration) -> (Duration, f64) {
+    /// Sends as fast as the pacer allows over a simulated link.
+    ///
+    /// Returns the maximum queuing delay and the link utilization, both measured over the second half of `duration`.
+    fn simulate_link(rate_bytes_per_s: u64, rtt: Duration, duration: Duration) -> (Duration, f64) {
         let mut now = Timestamp::default();
         let mut pacer = Pacer::new(now);
-        let mut link_free = now;
-        let mut acknowledgements: VecDeque<(Timestamp, u64)> = VecDeque::new();
+        let mut link_idle_at = now;
+        let mut pending_acks: VecDeque<(Timestamp, u64)> = VecDeque::new();
         let mut sequence = 0;
-        let mut longest = Duration::ZERO;
-        let mut used = 0;
-        let end = now + span;
-        let half = now + span / 2;
+        let mut max_queue_delay = Duration::ZERO;
+        let mut sent_bytes = 0;
+        let end = now + duration;
+        let warmup_end = now + duration / 2;
         while now < end {
-            while pacer.admits(now, sequence + 1, FRAME) {
+            while pacer.try_send(now, sequence + 1, FRAME_BYTES) {
                 sequence += 1;
-                let starts = link_free.max(now);
-                if now > half {
-                    longest = longest.max(starts.since(now));
-                    used += FRAME as u64;
+                let transmit_at = link_idle_at.max(now);
+                if now > warmup_end {
+                    max_queue_delay = max_queue_delay.max(transmit_at.since(now));
+                    sent_bytes += FRAME_BYTES as u64;
                 }
-                link_free = starts + Duration::from_micros(FRAME as u64 * 1_000_000 / rate_bytes_per_s);
-                acknowledgements.push_back((link_free + round_trip, sequence));
+                link_idle_at = transmit_at + Duration::from_micros(FRAME_BYTES as u64 * 1_000_000 / rate_bytes_per_s);
+                pending_acks.push_back((link_idle_at + rtt, sequence));
             }
-            let (at, seen) = acknowledgements.pop_front().unwrap();
-            now = at;
-            pacer.on_acknowledged(now, seen);
+            let (acked_at, acked_sequence) = pending_acks.pop_front().unwrap();
+            now = acked_at;
+            pacer.on_acknowledged(now, acked_sequence);
         }
-        (longest, used as f64 / (rate_bytes_per_s as f64 * span.as_secs_f64() / 2.0))
+        (max_queue_delay, sent_bytes as f64 / (rate_bytes_per_s as f64 * duration.as_secs_f64() / 2.0))
     }
 
     #[test]
-    fn links_of_any_rate_and_length_are_kept_busy_with_short_queues() {
-        for (rate_bytes_per_s, round_trip_ms, seconds, most_queue_ms, least_share) in [
+    fn pacer_saturates_link_with_short_queue_delay() {
+        for (rate_bytes_per_s, rtt_ms, seconds, max_queue_delay_ms, min_utilization) in [
             (1 << 20, 40, 20, 120, 0.9),
             (40 << 20, 100, 20, 120, 0.9),
-            // The smallest window is half a second of this link.
+            // At this rate, even the minimum window takes half a second to transmit.
             (64 << 10, 300, 60, 800, 0.8),
         ] {
-            let (queue, share) =
-                drive(rate_bytes_per_s, Duration::from_millis(round_trip_ms), Duration::from_secs(seconds));
-            assert!(queue < Duration::from_millis(most_queue_ms), "{rate_bytes_per_s} bytes/s: {queue:?}");
-            assert!(share > least_share, "{rate_bytes_per_s} bytes/s: {share}");
+            let (queue_delay, utilization) =
+                simulate_link(rate_bytes_per_s, Duration::from_millis(rtt_ms), Duration::from_secs(seconds));
+            assert!(
+                queue_delay < Duration::from_millis(max_queue_delay_ms),
+                "{rate_bytes_per_s} bytes/s: {queue_delay:?}"
+            );
+            assert!(utilization > min_utilization, "{rate_bytes_per_s} bytes/s: {utilization}");
         }
     }
 }

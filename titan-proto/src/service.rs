@@ -1,85 +1,86 @@
-//! Services: commands that run as long as others need them, and how those others reach them.
+//! Services: long-running commands that other jobs depend on, with their probes and endpoints.
 
 use std::fmt;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::word::Word;
+use crate::command_arg::CommandArg;
 
-/// A service as an agent has to know it.
+/// The settings that an agent needs to run replicas of a service.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Service {
+pub struct ServiceConfig {
     /// Ports that each replica listens on.
-    pub ports: Vec<Port>,
-    /// True if other hosts have to reach it. Otherwise its address is 127.0.0.1.
-    pub is_shared: bool,
-    /// Check that a replica passes when it is ready.
-    pub ready: Check,
-    /// Longest time until it passes that, in ms.
-    pub ready_within_ms: u64,
-    /// Check that a ready replica has to pass again and again.
-    pub alive: Option<Alive>,
-    /// Signal that asks a replica to end.
+    pub ports: Vec<ServicePort>,
+    /// Whether other hosts must be able to reach the service. If false, its address is 127.0.0.1.
+    pub is_remotely_reachable: bool,
+    /// The probe that a replica must pass to be considered ready.
+    pub readiness_probe: ServiceProbe,
+    /// Maximum time for a replica to pass the readiness probe.
+    pub ready_timeout_ms: u64,
+    /// The probe that a replica must keep passing after it is ready.
+    pub liveness_probe: Option<LivenessProbe>,
+    /// The signal that asks a replica to shut down.
     pub stop_signal: i32,
 }
 
-/// A port of a service.
+/// A named port that a service listens on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Port {
-    /// Its name.
+pub struct ServicePort {
+    /// The name by which placeholders and probes refer to the port.
     pub name: String,
-    /// Its number; 0: any that is free.
+    /// The port number, or 0 to pick any free port.
     pub number: u16,
 }
 
-/// Test of a running replica.
+/// A health check for a service replica.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Check {
-    /// The replica has started.
+pub enum ServiceProbe {
+    /// Passes as soon as the replica has started.
     #[default]
     Started,
-    /// The port of that name takes connections.
+    /// Passes if the port with this name accepts connections.
     Connect(String),
-    /// An HTTP server answers.
+    /// Passes if an HTTP request returns the expected status.
     Http {
-        /// Name of its port.
+        /// Name of the port to connect to.
         port: String,
-        /// Path that is asked for.
+        /// The request path.
         path: String,
-        /// Status that is right; 0: any from 200 to 399.
+        /// The expected status, or 0 to accept any from 200 to 399.
         status: u16,
     },
-    /// A command ends well. It runs in the replica's folder and environment.
-    Command(Vec<Word>),
+    /// Passes if this command succeeds. The command runs in the replica's directory and environment.
+    Command(Vec<CommandArg>),
 }
 
-/// Check that is repeated as long as a replica runs.
+/// A probe that runs periodically for as long as a replica is running.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Alive {
-    /// What is checked.
-    pub check: Check,
-    /// Time between two checks, in ms.
-    pub every_ms: u64,
-    /// Number of failures in a row after which the replica is ended.
-    pub tries: u32,
+pub struct LivenessProbe {
+    /// The probe to run.
+    pub probe: ServiceProbe,
+    /// Interval between probes.
+    pub interval_ms: u64,
+    /// Number of consecutive failures after which the replica is stopped.
+    pub failure_threshold: u32,
 }
 
-/// Place where a ready replica is reached.
+/// The network address and ports of a ready replica.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Endpoint {
-    /// Address of its host.
+pub struct ServiceEndpoint {
+    /// IP address of the replica's host.
     pub address: IpAddr,
-    /// Names and numbers of its ports.
+    /// Port names and numbers.
     pub ports: Vec<(String, u16)>,
 }
 
-impl Endpoint {
-    /// Returns the text by which a port is reached, such as `10.0.0.7:5432`: the port of that name, or the first. A service without ports
-    /// is known by its address. None: it has no port of that name.
-    pub fn text(&self, port: Option<&str>) -> Option<String> {
-        let found = self.ports.iter().find(|(name, _)| port.is_none_or(|port| port == name));
-        match (found, port) {
+impl ServiceEndpoint {
+    /// Formats the socket address of the named port, such as `10.0.0.7:5432`. Returns `None` if there is no such port.
+    ///
+    /// Without a name, uses the first port, or only the IP address if the service has no ports.
+    pub fn format_address(&self, port_name: Option<&str>) -> Option<String> {
+        let matching_port = self.ports.iter().find(|(name, _)| port_name.is_none_or(|port_name| port_name == name));
+        match (matching_port, port_name) {
             (Some((_, number)), _) => Some(std::net::SocketAddr::new(self.address, *number).to_string()),
             (None, None) => Some(self.address.to_string()),
             (None, Some(_)) => None,
@@ -87,10 +88,10 @@ impl Endpoint {
     }
 }
 
-impl fmt::Display for Endpoint {
+impl fmt::Display for ServiceEndpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.ports[..] {
-            [] | [_] => f.write_str(&self.text(None).unwrap_or_default()),
+            [] | [_] => f.write_str(&self.format_address(None).unwrap_or_default()),
             ports => {
                 write!(f, "{}", self.address)?;
                 ports.iter().try_for_each(|(name, number)| write!(f, " {name}={number}"))
@@ -104,13 +105,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_is_reached_by_its_name_and_the_first_by_none() {
+    fn format_address_selects_named_or_first_port() {
         let ports = vec![("sql".to_owned(), 5432), ("http".to_owned(), 80)];
-        let endpoint = |address: &str| Endpoint { address: address.parse().unwrap(), ports: ports.clone() };
-        assert_eq!(endpoint("10.0.0.7").text(None).unwrap(), "10.0.0.7:5432");
-        assert_eq!(endpoint("fd00::7").text(Some("http")).unwrap(), "[fd00::7]:80");
-        assert_eq!(endpoint("10.0.0.7").text(Some("none")), None);
+        let endpoint = |address: &str| ServiceEndpoint { address: address.parse().unwrap(), ports: ports.clone() };
+        assert_eq!(endpoint("10.0.0.7").format_address(None).unwrap(), "10.0.0.7:5432");
+        assert_eq!(endpoint("fd00::7").format_address(Some("http")).unwrap(), "[fd00::7]:80");
+        assert_eq!(endpoint("10.0.0.7").format_address(Some("none")), None);
         assert_eq!(endpoint("10.0.0.7").to_string(), "10.0.0.7 sql=5432 http=80");
-        assert_eq!(Endpoint { ports: Vec::new(), ..endpoint("fd00::7") }.text(None).unwrap(), "fd00::7");
+        assert_eq!(
+            ServiceEndpoint { ports: Vec::new(), ..endpoint("fd00::7") }.format_address(None).unwrap(),
+            "fd00::7"
+        );
     }
 }

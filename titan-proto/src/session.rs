@@ -1,11 +1,17 @@
-//! One side of the conversation between a manager and an agent. It keeps which frames have been seen, which are to be sent next, and which
-//! must be sent again on another connection. It has no clock and no socket: `now` and frames come in, bytes go out.
+//! Reliable, ordered delivery between a manager and an agent, across reconnects.
 //!
-//! A heartbeat is a control frame without content. It is acknowledged as any other, so that its sender learns when the other side was there.
+//! Each side runs a [`Session`], which numbers outgoing frames, acknowledges incoming ones, and retransmits
+//! unacknowledged frames on a new connection. It performs no I/O: the caller passes in the time and the received
+//! frames, and writes out the returned bytes.
 //!
-//! Control frames go before bulk frames. Bulk frames are small, and the [`Pacer`] limits how many bytes of them are on
-//! their way. Within one connection frames come in order and once: anything else is an error that ends the connection.
-//! Over several connections each frame is delivered exactly once.
+//! Every frame is delivered exactly once. Within a connection, a missing or duplicate frame is an error that closes the
+//! connection.
+//!
+//! Control frames take priority over bulk frames. Bulk frames are small, and the [`Pacer`] limits how many of their
+//! bytes are in flight.
+//!
+//! A heartbeat is an empty control frame. It is acknowledged like any other frame, so the sender learns when the peer
+//! was last alive.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -17,359 +23,373 @@ use crate::handshake::GOODBYE;
 use crate::pacer::Pacer;
 use crate::time::Timestamp;
 
-/// Most bulk bytes in one frame. They take 16 ms on a link of 1 MB/s, so control frames needn't wait long.
-pub const BULK_FRAME_BYTES: usize = 16 << 10;
-/// Bytes after which a write is full. Further frames wait for the next one.
-const TRANSMIT_BYTES: usize = 64 << 10;
-/// Length of the stream's name before the data of a bulk frame, in bytes.
-const STREAM_BYTES: usize = 8;
+/// Maximum data length of a bulk frame. One frame takes 16 ms at 1 MB/s, so it does not delay control frames for long.
+pub const MAX_BULK_FRAME_BYTES: usize = 16 << 10;
+/// Once a write reaches this size, further frames wait for the next write.
+const TARGET_WRITE_BYTES: usize = 64 << 10;
+/// Length of the stream ID that precedes the data in a bulk frame.
+const STREAM_ID_BYTES: usize = 8;
 
 /// One side of a session.
 #[derive(Debug)]
 pub struct Session {
     next_sequence: u64,
-    last_seen: u64,
-    control: VecDeque<Vec<u8>>,
-    bulk: VecDeque<Bulk>,
-    /// Frames that the other side hasn't acknowledged, in order, with the time at which each went out first. Their sequence numbers are the
-    /// last ones before `next_sequence`.
-    sent: VecDeque<(Payload, Timestamp)>,
-    /// Time at which the last acknowledged frame went out.
-    last_answered: Option<Timestamp>,
-    /// Bytes of queued bulk data that the other side hasn't acknowledged.
-    bulk_bytes: u64,
-    /// Number of frames in `sent` that went out on this connection.
-    on_wire: usize,
+    last_received: u64,
+    control_queue: VecDeque<Vec<u8>>,
+    bulk_queue: VecDeque<QueuedBulk>,
+    /// Frames that the peer has not acknowledged, in order, with the time of their first transmission. Their sequence
+    /// numbers are contiguous and end just before `next_sequence`.
+    unacked_frames: VecDeque<(OutgoingPayload, Timestamp)>,
+    /// When the most recently acknowledged frame was first sent.
+    last_acked_send_time: Option<Timestamp>,
+    /// Bulk bytes that are queued or sent, but not yet acknowledged.
+    unacked_bulk_bytes: u64,
+    /// Number of `unacked_frames` that were sent on the current connection. The rest need retransmission.
+    frames_in_flight: usize,
     pacer: Pacer,
-    heartbeat: Duration,
-    /// When the last heartbeat, or a frame that serves as one, went out.
+    heartbeat_interval: Duration,
+    /// When the last heartbeat was sent. Any new frame with a sequence number counts as one.
     last_heartbeat_at: Timestamp,
-    acknowledgement_owed: bool,
-    goodbye: Goodbye,
+    is_ack_pending: bool,
+    goodbye: GoodbyeState,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Goodbye {
-    No,
-    Wanted,
-    Said,
+enum GoodbyeState {
+    NotRequested,
+    Queued,
+    Sent,
 }
 
-/// Bulk data that is to be sent, and the message that follows its last byte.
+/// Bulk data that is waiting to be sent.
 #[derive(Debug)]
-struct Bulk {
+struct QueuedBulk {
     stream: u64,
-    /// Bytes that are left to send. Shared with the owner, who keeps a result until its outcome is acknowledged.
+    /// The remaining data. It shares its allocation with the caller, which retains a result until the outcome is
+    /// acknowledged.
     data: Bytes,
-    then: Option<Vec<u8>>,
+    /// A control message to send right after the last byte of `data`.
+    trailer: Option<Vec<u8>>,
 }
 
-/// Content of a frame that this side sends.
+/// The payload of an outgoing frame.
 #[derive(Debug)]
-enum Payload {
+enum OutgoingPayload {
     Control(Vec<u8>),
     Bulk { stream: u64, data: Bytes },
 }
 
-/// Content of a received frame, as the session's owner needs it.
+/// The payload of a received frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the fields are what their names say")]
-pub enum Incoming {
-    /// A message.
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
+pub enum IncomingPayload {
+    /// An encoded message.
     Control(Bytes),
-    /// The next bytes of a stream.
+    /// The next chunk of a stream.
     Bulk { stream: u64, data: Bytes },
-    /// Only a sign of life.
+    /// A heartbeat or a standalone acknowledgment, which carries no data.
     Heartbeat,
 }
 
-/// Reason why a connection can't go on. What was exchanged before stays valid.
+/// A protocol violation that closes the connection. Frames that were exchanged earlier remain valid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the fields are what their names say")]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum SessionError {
-    /// A frame was lost or repeated within a connection.
+    /// A frame was lost or duplicated within a connection.
     #[error("frame out of order: expected {expected}, received {got}")]
     OutOfOrder { expected: u64, got: u64 },
-    /// The other side acknowledges what was never sent.
+    /// The peer acknowledged a frame that was never sent.
     #[error("the peer acknowledged frame {got}, but only {sent} frames were sent")]
-    NeverSent { got: u64, sent: u64 },
-    /// The other side has forgotten what it acknowledged before.
+    AckTooHigh { got: u64, sent: u64 },
+    /// On reconnecting, the peer reported fewer frames than it had already acknowledged.
     #[error("the peer reports that it received {seen} frames, but it has already acknowledged more")]
-    Forgotten { seen: u64 },
-    /// A bulk frame without a stream's name.
+    AckRegressed { seen: u64 },
+    /// A bulk frame is too short to contain a stream ID.
     #[error("a bulk frame of {bytes} bytes has no stream ID")]
-    NoStream { bytes: usize },
+    MissingStreamId { bytes: usize },
 }
 
 impl Session {
-    /// Starts a session on a connection that has just begun.
-    pub fn new(now: Timestamp, heartbeat: Duration) -> Self {
+    /// Creates a session on a newly established connection.
+    pub fn new(now: Timestamp, heartbeat_interval: Duration) -> Self {
         Self {
             next_sequence: 1,
-            last_seen: 0,
-            control: VecDeque::new(),
-            bulk: VecDeque::new(),
-            sent: VecDeque::new(),
-            last_answered: None,
-            bulk_bytes: 0,
-            on_wire: 0,
+            last_received: 0,
+            control_queue: VecDeque::new(),
+            bulk_queue: VecDeque::new(),
+            unacked_frames: VecDeque::new(),
+            last_acked_send_time: None,
+            unacked_bulk_bytes: 0,
+            frames_in_flight: 0,
             pacer: Pacer::new(now),
-            heartbeat,
+            heartbeat_interval,
             last_heartbeat_at: now,
-            acknowledgement_owed: false,
-            goodbye: Goodbye::No,
+            is_ack_pending: false,
+            goodbye: GoodbyeState::NotRequested,
         }
     }
 
-    /// Sets the longest silence that this side leaves.
-    pub fn set_heartbeat(&mut self, heartbeat: Duration) {
-        self.heartbeat = heartbeat;
+    /// Sets how long this side may stay silent before it sends a heartbeat.
+    pub fn set_heartbeat_interval(&mut self, heartbeat_interval: Duration) {
+        self.heartbeat_interval = heartbeat_interval;
     }
 
-    /// Queues a message.
+    /// Queues a control message.
     pub fn send(&mut self, message: Vec<u8>) {
-        self.control.push_back(message);
+        self.control_queue.push_back(message);
     }
 
-    /// Queues a stream of bulk, and the message that follows its last byte.
-    pub fn send_bulk(&mut self, stream: u64, data: Bytes, then: Vec<u8>) {
-        self.bulk_bytes += data.len() as u64;
-        self.bulk.push_back(Bulk { stream, data, then: Some(then) });
+    /// Queues the final data of a stream, followed by the control message `trailer`.
+    pub fn send_bulk(&mut self, stream: u64, data: Bytes, trailer: Vec<u8>) {
+        self.unacked_bulk_bytes += data.len() as u64;
+        self.bulk_queue.push_back(QueuedBulk { stream, data, trailer: Some(trailer) });
     }
 
-    /// Queues more data of a stream. The stream ends with a later [`Session::send_bulk`], whose own data may be empty.
+    /// Queues a chunk of a stream. Finish the stream with [`Session::send_bulk`], whose data may be empty.
     pub fn send_chunk(&mut self, stream: u64, data: Bytes) {
-        self.bulk_bytes += data.len() as u64;
-        self.bulk.push_back(Bulk { stream, data, then: None });
+        self.unacked_bulk_bytes += data.len() as u64;
+        self.bulk_queue.push_back(QueuedBulk { stream, data, trailer: None });
     }
 
-    /// Queues the Goodbye. It goes out before anything else, and nothing goes out after it.
-    pub fn say_goodbye(&mut self) {
-        if self.goodbye == Goodbye::No {
-            self.goodbye = Goodbye::Wanted;
+    /// Queues a Goodbye. It is sent ahead of all queued frames, and nothing is sent after it.
+    pub fn send_goodbye(&mut self) {
+        if self.goodbye == GoodbyeState::NotRequested {
+            self.goodbye = GoodbyeState::Queued;
         }
     }
 
-    /// Returns true if the Goodbye has been handed out for sending.
-    pub fn said_goodbye(&self) -> bool {
-        self.goodbye == Goodbye::Said
+    /// Returns true once [`Session::poll_transmit`] has returned the Goodbye.
+    pub fn has_sent_goodbye(&self) -> bool {
+        self.goodbye == GoodbyeState::Sent
     }
 
-    /// Takes a frame that arrived on the current connection.
+    /// Processes a frame that was received on the current connection.
     ///
     /// # Errors
-    /// The frame can't be the next one: the connection is to be closed.
-    pub fn on_frame(&mut self, now: Timestamp, frame: Frame) -> Result<Incoming, SessionError> {
-        self.on_acknowledged(now, frame.acknowledged)?;
+    /// Fails if the frame violates the protocol. The caller must then close the connection.
+    pub fn on_frame(&mut self, now: Timestamp, frame: Frame) -> Result<IncomingPayload, SessionError> {
+        self.on_acknowledged(now, frame.ack_sequence)?;
         if frame.kind == FrameKind::Ack {
-            return Ok(Incoming::Heartbeat);
+            return Ok(IncomingPayload::Heartbeat);
         }
-        let expected = self.last_seen + 1;
+        let expected = self.last_received + 1;
         if frame.sequence != expected {
             return Err(SessionError::OutOfOrder { expected, got: frame.sequence });
         }
-        let incoming = open(frame)?;
-        self.last_seen = expected;
-        self.acknowledgement_owed = true;
+        let incoming = parse_payload(frame)?;
+        self.last_received = expected;
+        self.is_ack_pending = true;
         Ok(incoming)
     }
 
     fn on_acknowledged(&mut self, now: Timestamp, sequence: u64) -> Result<(), SessionError> {
-        let acknowledged = self.acknowledged();
-        let sent = acknowledged + self.on_wire as u64;
+        let last_acked = self.last_acked();
+        let sent = last_acked + self.frames_in_flight as u64;
         if sequence > sent {
-            return Err(SessionError::NeverSent { got: sequence, sent });
+            return Err(SessionError::AckTooHigh { got: sequence, sent });
         }
-        let seen = sequence.saturating_sub(acknowledged) as usize;
-        self.on_wire -= seen;
-        for (payload, at) in self.sent.drain(..seen) {
-            self.last_answered = Some(at);
-            if let Payload::Bulk { data, .. } = payload {
-                self.bulk_bytes -= data.len() as u64;
+        let newly_acked = sequence.saturating_sub(last_acked) as usize;
+        self.frames_in_flight -= newly_acked;
+        for (payload, sent_at) in self.unacked_frames.drain(..newly_acked) {
+            self.last_acked_send_time = Some(sent_at);
+            if let OutgoingPayload::Bulk { data, .. } = payload {
+                self.unacked_bulk_bytes -= data.len() as u64;
             }
         }
         self.pacer.on_acknowledged(now, sequence);
         Ok(())
     }
 
-    /// Returns the last sequence number that the other side has acknowledged.
-    fn acknowledged(&self) -> u64 {
-        self.next_sequence - 1 - self.sent.len() as u64
+    /// Returns the last sequence number that the peer has acknowledged.
+    fn last_acked(&self) -> u64 {
+        self.next_sequence - 1 - self.unacked_frames.len() as u64
     }
 
-    /// Goes on with another connection. Frames that the other side hasn't seen go out again, in order, before anything new.
+    /// Resumes the session on a new connection.
+    ///
+    /// Frames that the peer has not received are retransmitted in order, before any new ones.
     ///
     /// # Errors
-    /// The other side claims to have seen less than it acknowledged, or more than there was.
-    pub fn resume(&mut self, now: Timestamp, peer_last_seen: u64) -> Result<(), SessionError> {
-        self.on_wire = self.sent.len();
-        if peer_last_seen < self.acknowledged() {
-            return Err(SessionError::Forgotten { seen: peer_last_seen });
+    /// Fails if the peer reports fewer frames than it has acknowledged, or more than were sent.
+    pub fn resume(&mut self, now: Timestamp, peer_last_received: u64) -> Result<(), SessionError> {
+        self.frames_in_flight = self.unacked_frames.len();
+        if peer_last_received < self.last_acked() {
+            return Err(SessionError::AckRegressed { seen: peer_last_received });
         }
-        self.on_acknowledged(now, peer_last_seen)?;
-        self.on_wire = 0;
+        self.on_acknowledged(now, peer_last_received)?;
+        self.frames_in_flight = 0;
         self.pacer = Pacer::new(now);
-        self.acknowledgement_owed = false;
+        self.is_ack_pending = false;
         Ok(())
     }
 
-    /// Returns the next bytes to write, or None when nothing may go out at the moment. Ask again after each write,
-    /// after each received frame and at [`Session::next_deadline`].
+    /// Returns the next bytes to write, or `None` if nothing can be sent right now.
+    ///
+    /// Call this again after each write, after each received frame, and at [`Session::next_deadline`].
     pub fn poll_transmit(&mut self, now: Timestamp) -> Option<Vec<u8>> {
         let mut out = Vec::new();
         match self.goodbye {
-            Goodbye::Said => return None,
-            Goodbye::Wanted => {
-                self.goodbye = Goodbye::Said;
+            GoodbyeState::Sent => return None,
+            GoodbyeState::Queued => {
+                self.goodbye = GoodbyeState::Sent;
                 return Some(GOODBYE.to_vec());
             }
-            Goodbye::No => {}
+            GoodbyeState::NotRequested => {}
         }
-        let is_due = self.next_deadline() <= now;
-        self.transmit_again(now, &mut out);
+        let is_heartbeat_due = self.next_deadline() <= now;
+        self.retransmit(now, &mut out);
         self.transmit_control(now, &mut out);
         self.transmit_bulk(now, &mut out);
         self.transmit_control(now, &mut out);
-        if out.is_empty() && is_due && self.on_wire == self.sent.len() {
-            self.transmit(Payload::Control(Vec::new()), now, &mut out);
+        if out.is_empty() && is_heartbeat_due && self.frames_in_flight == self.unacked_frames.len() {
+            self.transmit(OutgoingPayload::Control(Vec::new()), now, &mut out);
         }
-        if out.is_empty() && (self.acknowledgement_owed || is_due) {
-            frame::write_frame(FrameKind::Ack, 0, self.last_seen, &[], &mut out);
+        if out.is_empty() && (self.is_ack_pending || is_heartbeat_due) {
+            frame::write_frame(FrameKind::Ack, 0, self.last_received, &[], &mut out);
         }
         if out.is_empty() {
             return None;
         }
-        self.acknowledgement_owed = false;
-        if is_due {
+        self.is_ack_pending = false;
+        if is_heartbeat_due {
             self.last_heartbeat_at = now;
         }
         Some(out)
     }
 
-    fn transmit_again(&mut self, now: Timestamp, out: &mut Vec<u8>) {
-        while self.on_wire < self.sent.len() && out.len() < TRANSMIT_BYTES {
-            let sequence = self.acknowledged() + 1 + self.on_wire as u64;
-            let (payload, _) = &self.sent[self.on_wire];
-            if let Payload::Bulk { data, .. } = payload
-                && !self.pacer.admits(now, sequence, STREAM_BYTES + data.len())
+    fn retransmit(&mut self, now: Timestamp, out: &mut Vec<u8>) {
+        while self.frames_in_flight < self.unacked_frames.len() && out.len() < TARGET_WRITE_BYTES {
+            let sequence = self.last_acked() + 1 + self.frames_in_flight as u64;
+            let (payload, _) = &self.unacked_frames[self.frames_in_flight];
+            if let OutgoingPayload::Bulk { data, .. } = payload
+                && !self.pacer.try_send(now, sequence, STREAM_ID_BYTES + data.len())
             {
                 return;
             }
-            payload.write(sequence, self.last_seen, out);
-            self.on_wire += 1;
+            payload.write_frame(sequence, self.last_received, out);
+            self.frames_in_flight += 1;
         }
     }
 
     fn transmit_control(&mut self, now: Timestamp, out: &mut Vec<u8>) {
-        while self.on_wire == self.sent.len() && out.len() < TRANSMIT_BYTES {
-            let Some(message) = self.control.pop_front() else { return };
-            self.transmit(Payload::Control(message), now, out);
+        while self.frames_in_flight == self.unacked_frames.len() && out.len() < TARGET_WRITE_BYTES {
+            let Some(message) = self.control_queue.pop_front() else { return };
+            self.transmit(OutgoingPayload::Control(message), now, out);
         }
     }
 
     fn transmit_bulk(&mut self, now: Timestamp, out: &mut Vec<u8>) {
-        while self.on_wire == self.sent.len() && out.len() < TRANSMIT_BYTES {
-            let Some(bulk) = self.bulk.front_mut() else { return };
-            let length = bulk.data.len().min(BULK_FRAME_BYTES);
+        while self.frames_in_flight == self.unacked_frames.len() && out.len() < TARGET_WRITE_BYTES {
+            let Some(bulk) = self.bulk_queue.front_mut() else { return };
+            let length = bulk.data.len().min(MAX_BULK_FRAME_BYTES);
             if length > 0 {
-                if !self.pacer.admits(now, self.next_sequence, STREAM_BYTES + length) {
+                if !self.pacer.try_send(now, self.next_sequence, STREAM_ID_BYTES + length) {
                     return;
                 }
-                let payload = Payload::Bulk { stream: bulk.stream, data: bulk.data.split_to(length) };
+                let payload = OutgoingPayload::Bulk { stream: bulk.stream, data: bulk.data.split_to(length) };
                 self.transmit(payload, now, out);
             }
-            // The message precedes all later data, which may belong to the same stream.
-            if let Some(Bulk { then: Some(then), .. }) = self.bulk.pop_front_if(|bulk| bulk.data.is_empty()) {
-                self.transmit(Payload::Control(then), now, out);
+            // Send the trailer before any later data, because that data may reuse the stream ID.
+            if let Some(QueuedBulk { trailer: Some(trailer), .. }) =
+                self.bulk_queue.pop_front_if(|bulk| bulk.data.is_empty())
+            {
+                self.transmit(OutgoingPayload::Control(trailer), now, out);
             }
         }
     }
 
-    fn transmit(&mut self, payload: Payload, now: Timestamp, out: &mut Vec<u8>) {
-        payload.write(self.next_sequence, self.last_seen, out);
+    fn transmit(&mut self, payload: OutgoingPayload, now: Timestamp, out: &mut Vec<u8>) {
+        payload.write_frame(self.next_sequence, self.last_received, out);
         self.next_sequence += 1;
-        self.sent.push_back((payload, now));
-        // A bare acknowledgement does not replace a heartbeat: nothing answers it, so it cannot renew a lease.
+        self.unacked_frames.push_back((payload, now));
+        // Only frames with a sequence number count as heartbeats. A standalone acknowledgment gets no reply, so it
+        // cannot renew a lease.
         self.last_heartbeat_at = now;
-        self.on_wire += 1;
+        self.frames_in_flight += 1;
     }
 
-    /// Ends the session. Returns the data of each stream that the other side hasn't acknowledged: always the last bytes
-    /// that were queued, in order.
+    /// Consumes the session and returns the unacknowledged data of each stream, by stream ID.
+    ///
+    /// The data is always a suffix of the bytes that were queued on that stream.
     pub fn into_unacknowledged(self) -> BTreeMap<u64, Vec<u8>> {
         let mut streams: BTreeMap<u64, Vec<u8>> = BTreeMap::new();
-        for (payload, _) in self.sent {
-            if let Payload::Bulk { stream, data } = payload {
+        for (payload, _) in self.unacked_frames {
+            if let OutgoingPayload::Bulk { stream, data } = payload {
                 streams.entry(stream).or_default().extend_from_slice(&data);
             }
         }
-        for bulk in self.bulk {
+        for bulk in self.bulk_queue {
             streams.entry(bulk.stream).or_default().extend_from_slice(&bulk.data);
         }
         streams
     }
 
-    /// Returns the time of the next heartbeat. [`Session::poll_transmit`] is to be called then, even if nothing else happens.
+    /// Returns when the next heartbeat is due. Call [`Session::poll_transmit`] at that time, even if nothing else
+    /// happens.
     pub fn next_deadline(&self) -> Timestamp {
-        self.last_heartbeat_at + self.heartbeat
+        self.last_heartbeat_at + self.heartbeat_interval
     }
 
-    /// Returns when the last frame went out that the other side has acknowledged: the other side was there after that. None: it hasn't
-    /// acknowledged any.
-    pub fn last_answered(&self) -> Option<Timestamp> {
-        self.last_answered
+    /// Returns when the most recently acknowledged frame was first sent, or `None` if no frame has been acknowledged.
+    ///
+    /// The peer is known to have been alive after this time.
+    pub fn last_acked_send_time(&self) -> Option<Timestamp> {
+        self.last_acked_send_time
     }
 
-    /// Returns the last sequence number seen from the other side, for the Hello of another connection.
-    pub fn last_seen(&self) -> u64 {
-        self.last_seen
+    /// Returns the last sequence number received from the peer, which goes into the Hello on a reconnect.
+    pub fn last_received(&self) -> u64 {
+        self.last_received
     }
 
-    /// Returns the bytes of queued bulk data that the other side hasn't acknowledged.
-    pub fn bulk_bytes(&self) -> u64 {
-        self.bulk_bytes
+    /// Returns the number of bulk bytes that are queued or sent, but not yet acknowledged.
+    pub fn unacked_bulk_bytes(&self) -> u64 {
+        self.unacked_bulk_bytes
     }
 
-    /// Returns true if every message has been handed out for sending.
-    pub fn has_sent_control(&self) -> bool {
-        self.control.is_empty() && self.on_wire == self.sent.len()
+    /// Returns true if no control message is queued and no frame awaits retransmission.
+    pub fn is_control_flushed(&self) -> bool {
+        self.control_queue.is_empty() && self.frames_in_flight == self.unacked_frames.len()
     }
 
-    /// Returns the number of messages that wait to go out and of frames that wait for an acknowledgement.
-    pub fn queued(&self) -> usize {
-        self.control.len() + self.sent.len()
+    /// Returns the number of queued control messages plus the number of unacknowledged frames.
+    pub fn queue_len(&self) -> usize {
+        self.control_queue.len() + self.unacked_frames.len()
     }
 
-    /// Returns true if everything that was queued has been acknowledged.
+    /// Returns true if all queued messages and bulk data have been acknowledged.
     pub fn is_idle(&self) -> bool {
-        let is_heartbeat = |payload: &Payload| matches!(payload, Payload::Control(message) if message.is_empty());
-        self.control.is_empty() && self.bulk.is_empty() && self.sent.iter().all(|(payload, _)| is_heartbeat(payload))
+        let is_heartbeat =
+            |payload: &OutgoingPayload| matches!(payload, OutgoingPayload::Control(message) if message.is_empty());
+        self.control_queue.is_empty()
+            && self.bulk_queue.is_empty()
+            && self.unacked_frames.iter().all(|(payload, _)| is_heartbeat(payload))
     }
 }
 
-impl Payload {
-    /// Appends the frame to `out`.
-    fn write(&self, sequence: u64, acknowledged: u64, out: &mut Vec<u8>) {
+impl OutgoingPayload {
+    /// Encodes the payload as a frame and appends it to `out`.
+    fn write_frame(&self, sequence: u64, ack_sequence: u64, out: &mut Vec<u8>) {
         match self {
             Self::Control(message) => {
-                frame::write_frame(FrameKind::Control, sequence, acknowledged, &[message], out);
+                frame::write_frame(FrameKind::Control, sequence, ack_sequence, &[message], out);
             }
             Self::Bulk { stream, data } => {
                 let parts = [&stream.to_le_bytes(), &data[..]];
-                frame::write_frame(FrameKind::Bulk, sequence, acknowledged, &parts, out);
+                frame::write_frame(FrameKind::Bulk, sequence, ack_sequence, &parts, out);
             }
         }
     }
 }
 
-fn open(Frame { kind, mut payload, .. }: Frame) -> Result<Incoming, SessionError> {
+fn parse_payload(Frame { kind, mut payload, .. }: Frame) -> Result<IncomingPayload, SessionError> {
     if kind == FrameKind::Control {
-        return Ok(if payload.is_empty() { Incoming::Heartbeat } else { Incoming::Control(payload) });
+        return Ok(if payload.is_empty() { IncomingPayload::Heartbeat } else { IncomingPayload::Control(payload) });
     }
     let bytes = payload.len();
     match payload.try_get_u64_le() {
-        Ok(stream) => Ok(Incoming::Bulk { stream, data: payload }),
-        Err(_) => Err(SessionError::NoStream { bytes }),
+        Ok(stream) => Ok(IncomingPayload::Bulk { stream, data: payload }),
+        Err(_) => Err(SessionError::MissingStreamId { bytes }),
     }
 }
 

@@ -34,10 +34,10 @@
 
 mod program;
 
-/// Runs the example of the page about programs.
+/// Runs the examples in the Rust guide as doctests.
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/guides/rust.md")]
-struct Page;
+struct RustGuideDoctests;
 
 /// Alias of [`TaskResult`].
 #[doc(hidden)]

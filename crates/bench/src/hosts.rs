@@ -1,5 +1,5 @@
-//! Measures titan over ssh against plain ssh with the same host: start-up, copies of the agent, output of tasks, files, and how soon a
-//! cancel arrives while a file or a task's output fills the link.
+//! Benchmarks Titan against plain `ssh` on the same hosts: startup, agent upload, task output download, file upload,
+//! and cancellation latency on a saturated link.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read};
@@ -10,293 +10,332 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use titan_config::cluster::{Cluster, Host, Reach};
-use titan_launch::binaries::{Binary, Executable};
-use titan_launch::ssh::options::{Destination, SSH};
+use titan_launch::binaries::{ExecutableKind, HostBinary};
+use titan_launch::ssh::options::{SSH, SshEndpoint};
 use titan_launch::{binaries, script};
 
-use crate::figure::{Subject, Target};
-use crate::runner::Runner;
-use crate::{Bench, Targets, memory};
+use crate::metric::{MetricSpec, Threshold};
+use crate::runner::CommandRunner;
+use crate::{Bench, BenchHosts, memory};
 
-/// Bytes that are sent to measure the speed of the link.
+/// Size of the download that estimates the link's bandwidth.
 const PROBE_BYTES: u64 = 4 << 20;
-/// Approximate time for which a transfer keeps the link busy.
-const STREAM_SPAN: Duration = Duration::from_secs(3);
-/// Most bytes of one transfer.
-const MOST_BYTES: u64 = 512 << 20;
-/// Most hosts that are sent a file at the same time.
-const BLOB_HOSTS: usize = 4;
-/// Time that a cancel may take in addition to a round trip, in milliseconds.
-const CANCEL_MS: f64 = 100.0;
-/// Seconds that the failing task waits before it fails, so that the link is full by then.
-const FULL_SPAN: &str = "1.5";
+/// Transfers are sized to take about this long.
+const TRANSFER_DURATION: Duration = Duration::from_secs(3);
+const MAX_TRANSFER_BYTES: u64 = 512 << 20;
+/// Maximum number of hosts in the concurrent upload benchmark.
+const MAX_HOSTS: usize = 4;
+/// The budget for cancelling a task, on top of one round trip.
+const CANCEL_BUDGET_MS: f64 = 100.0;
+/// How long the failing task sleeps before it exits, to give the transfer time to saturate the link.
+const FAIL_AFTER_SECS: &str = "1.5";
 
-/// The measured hosts, and how plain ssh and titan reach them.
-struct Site<'a> {
+/// The hosts being benchmarked. Builds the `ssh` and `titan` commands that run on them.
+struct SshHosts<'a> {
     cluster: &'a Cluster,
     hosts: Vec<&'a Host>,
-    /// Options that tell titan where to run: on all hosts, and on the first one alone.
-    place: Vec<String>,
-    first_place: Vec<String>,
-    /// Bytes per second that plain ssh moves from the first host.
-    rate: f64,
+    /// The `titan` arguments that select all hosts.
+    all_hosts_args: Vec<String>,
+    /// The `titan` arguments that select only the first host.
+    first_host_args: Vec<String>,
+    /// The bandwidth of plain `ssh` from the first host.
+    download_bytes_per_second: f64,
 }
 
-/// Transfer that fills the link while a task is cancelled.
+/// The transfer that saturates the link while a task is cancelled.
 #[derive(Clone, Copy)]
-enum Flow {
-    FileThere,
-    OutputHere,
+enum TransferKind {
+    FileUpload,
+    OutputDownload,
 }
 
-pub(crate) fn measure(bench: &mut Bench, place: &Targets) -> io::Result<()> {
-    let site = Site::new(&place.cluster, place.file.as_deref(), &bench.runner)?;
-    start(bench, &site)?;
-    copies(bench, &site)?;
-    streams(bench, &site)?;
-    agents_memory(bench, &site)?;
-    blobs(bench, &site)?;
-    cancels(bench, &site)
+pub(crate) fn measure(bench: &mut Bench, bench_hosts: &BenchHosts) -> io::Result<()> {
+    let ssh_hosts = SshHosts::new(&bench_hosts.cluster, bench_hosts.cluster_file.as_deref(), &bench.runner)?;
+    measure_startup(bench, &ssh_hosts)?;
+    measure_agent_upload(bench, &ssh_hosts)?;
+    measure_output_download(bench, &ssh_hosts)?;
+    measure_agent_memory(bench, &ssh_hosts)?;
+    measure_file_upload(bench, &ssh_hosts)?;
+    measure_cancel_latency(bench, &ssh_hosts)
 }
 
-/// Measures the time from the start of the command to the first byte of its first task, when the host already has the agent.
-fn start(bench: &mut Bench, site: &Site<'_>) -> io::Result<()> {
+/// Measures the time to the first byte of task output when the agent is already cached on the host.
+fn measure_startup(bench: &mut Bench, ssh_hosts: &SshHosts<'_>) -> io::Result<()> {
     let name = "time to first task, agent cached";
-    let bound = site.named("ssh HOST true");
-    let target = Target::AtMost(1.3, 1.1);
-    bench.add(Subject::new(name, "ms", bound, target), |runner| {
-        let theirs = runner.drain(&mut site.ssh(site.first(), "true"))?.seconds;
-        Ok((site.first_byte(runner)? * 1e3, theirs * 1e3))
+    let baseline = ssh_hosts.with_host_name("ssh HOST true");
+    let threshold = Threshold::AtMost(1.3, 1.1);
+    bench.measure(MetricSpec::new(name, "ms", baseline, threshold), |runner| {
+        let ssh_seconds =
+            runner.run_discarding_output(&mut ssh_hosts.ssh_command(ssh_hosts.first_host(), "true"))?.seconds;
+        Ok((ssh_hosts.time_to_first_byte(runner)? * 1e3, ssh_seconds * 1e3))
     })
 }
 
-/// Measures the upload of a missing agent, and the first task on a host that lacks it, against copying the agent's file.
-fn copies(bench: &mut Bench, site: &Site<'_>) -> io::Result<()> {
-    let agents = binaries::find(Executable::Agent).map_err(|error| io::Error::other(error.reason))?;
-    let forget: Vec<String> = agents.iter().map(|agent| script::forget(&agent.hash)).collect();
-    let forget = format!("exec /bin/sh -c {}", script::quote(&forget.join("; ")));
-    let first_byte_on_new_host = |runner: &Runner| {
-        runner.drain(&mut site.ssh(site.first(), &forget))?;
-        site.first_byte(runner)
+/// Measures the agent's upload rate and the time to the first task on a host with no cached agent. The baseline uploads
+/// the agent binary with plain `ssh`.
+fn measure_agent_upload(bench: &mut Bench, ssh_hosts: &SshHosts<'_>) -> io::Result<()> {
+    let agents = binaries::find(ExecutableKind::Agent).map_err(|error| io::Error::other(error.reason))?;
+    let remove_commands: Vec<String> = agents.iter().map(|agent| script::remove_agent_command(&agent.hash)).collect();
+    let remove_agents_script = format!("exec /bin/sh -c {}", script::shell_quote(&remove_commands.join("; ")));
+    let first_byte_on_new_host = |runner: &CommandRunner| {
+        runner.run_discarding_output(&mut ssh_hosts.ssh_command(ssh_hosts.first_host(), &remove_agents_script))?;
+        ssh_hosts.time_to_first_byte(runner)
     };
-    let agent = site.agent(&agents)?;
-    let bytes = fs::metadata(agent)?.len() as f64;
-    let baseline = site.named("ssh HOST 'cat > f'");
-    bench.add(Subject::new("agent upload", "MB/s", &baseline, Target::AtLeast(0.8, 1.0)), |runner| {
-        let warm = site.first_byte(runner)?;
-        let login = runner.drain(&mut site.ssh(site.first(), "true"))?.seconds;
-        let theirs = site.copy(site.first(), agent, runner)? - login;
-        let ours = first_byte_on_new_host(runner)? - warm;
-        // A difference that is lost in noise counts as a millisecond.
-        let rate = |seconds: f64| bytes / seconds.max(1e-3) / 1e6;
-        Ok((rate(ours), rate(theirs)))
+    let agent_path = ssh_hosts.agent_path(&agents)?;
+    let bytes = fs::metadata(agent_path)?.len() as f64;
+    let baseline = ssh_hosts.with_host_name("ssh HOST 'cat > f'");
+    bench.measure(MetricSpec::new("agent upload", "MB/s", &baseline, Threshold::AtLeast(0.8, 1.0)), |runner| {
+        let cached_seconds = ssh_hosts.time_to_first_byte(runner)?;
+        let login_seconds =
+            runner.run_discarding_output(&mut ssh_hosts.ssh_command(ssh_hosts.first_host(), "true"))?.seconds;
+        let ssh_seconds = ssh_hosts.time_ssh_upload(ssh_hosts.first_host(), agent_path, runner)? - login_seconds;
+        let titan_seconds = first_byte_on_new_host(runner)? - cached_seconds;
+        // Noise can make the time difference zero or negative, so clamp it to at least 1 ms.
+        let megabytes_per_second = |seconds: f64| bytes / seconds.max(1e-3) / 1e6;
+        Ok((megabytes_per_second(titan_seconds), megabytes_per_second(ssh_seconds)))
     })?;
-    bench.add(Subject::new("time to first task, new host", "ms", &baseline, Target::AtMost(1.3, 1.0)), |runner| {
-        Ok((first_byte_on_new_host(runner)? * 1e3, site.copy(site.first(), agent, runner)? * 1e3))
-    })
+    bench.measure(
+        MetricSpec::new("time to first task, new host", "ms", &baseline, Threshold::AtMost(1.3, 1.0)),
+        |runner| {
+            Ok((
+                first_byte_on_new_host(runner)? * 1e3,
+                ssh_hosts.time_ssh_upload(ssh_hosts.first_host(), agent_path, runner)? * 1e3,
+            ))
+        },
+    )
 }
 
-/// Measures how fast the output of a task reaches titan's stdout.
-fn streams(bench: &mut Bench, site: &Site<'_>) -> io::Result<()> {
-    let bytes = site.bytes_for(STREAM_SPAN);
-    let source = format!("head -c {bytes} /dev/zero");
-    for (how, options) in [("", &[][..]), (", --line-buffer", &["--line-buffer"])] {
-        let name = format!("task output download{how}");
-        let bound = site.named("ssh HOST cat");
-        let target = Target::AtLeast(0.8, 0.95);
-        bench.add(Subject::new(name, "MB/s", bound, target), |runner| {
-            let theirs = runner.drain(&mut site.ssh(site.first(), &source))?.seconds;
-            let command = [options, &["--", "sh", "-c", &source, ":::", "1"]].concat();
-            let ours = runner.drain(&mut site.map_first(runner, &command))?.seconds;
-            Ok((bytes as f64 / ours / 1e6, bytes as f64 / theirs / 1e6))
+/// Measures the throughput from a remote task's stdout to Titan's stdout.
+fn measure_output_download(bench: &mut Bench, ssh_hosts: &SshHosts<'_>) -> io::Result<()> {
+    let bytes = ssh_hosts.transfer_bytes(TRANSFER_DURATION);
+    let producer_command = format!("head -c {bytes} /dev/zero");
+    for (name_suffix, options) in [("", &[][..]), (", --line-buffer", &["--line-buffer"])] {
+        let name = format!("task output download{name_suffix}");
+        let baseline = ssh_hosts.with_host_name("ssh HOST cat");
+        let threshold = Threshold::AtLeast(0.8, 0.95);
+        bench.measure(MetricSpec::new(name, "MB/s", baseline, threshold), |runner| {
+            let ssh_seconds = runner
+                .run_discarding_output(&mut ssh_hosts.ssh_command(ssh_hosts.first_host(), &producer_command))?
+                .seconds;
+            let command = [options, &["--", "sh", "-c", &producer_command, ":::", "1"]].concat();
+            let titan_seconds =
+                runner.run_discarding_output(&mut ssh_hosts.map_on_first_host(runner, &command))?.seconds;
+            Ok((bytes as f64 / titan_seconds / 1e6, bytes as f64 / ssh_seconds / 1e6))
         })?;
     }
     Ok(())
 }
 
-/// Measures the peak memory of an agent while a task writes as fast as its output is taken.
-fn agents_memory(bench: &mut Bench, site: &Site<'_>) -> io::Result<()> {
-    let bytes = site.bytes_for(STREAM_SPAN);
+/// Measures an agent's peak memory while a task produces output as fast as the link can carry it.
+fn measure_agent_memory(bench: &mut Bench, ssh_hosts: &SshHosts<'_>) -> io::Result<()> {
+    let bytes = ssh_hosts.transfer_bytes(TRANSFER_DURATION);
     let name = "peak agent memory during download";
-    let bound = "idle agent";
-    bench.add(Subject::new(name, "MB", bound, Target::Told), |runner| {
-        Ok((site.agent_bytes(runner, bytes)? as f64 / 1e6, site.agent_bytes(runner, 0)? as f64 / 1e6))
+    let baseline = "idle agent";
+    bench.measure(MetricSpec::new(name, "MB", baseline, Threshold::Informational), |runner| {
+        Ok((
+            ssh_hosts.agent_peak_bytes(runner, bytes)? as f64 / 1e6,
+            ssh_hosts.agent_peak_bytes(runner, 0)? as f64 / 1e6,
+        ))
     })
 }
 
-/// Measures how fast a file reaches all hosts, and titan's peak memory meanwhile.
-fn blobs(bench: &mut Bench, site: &Site<'_>) -> io::Result<()> {
-    let bytes = site.bytes_for(STREAM_SPAN);
-    let all = site.hosts.len() as f64;
-    let name = format!("file upload to {} host(s)", site.hosts.len());
-    let bound = "ssh HOST 'cat > f' to all hosts concurrently";
-    let target = Target::AtLeast(0.8, 0.95);
-    let mut peaks = Vec::new();
-    bench.add(Subject::new(name, "MB/s", bound, target), |runner| {
-        let file = new_file(runner.folder(), bytes)?;
+/// Measures the rate of uploading a file to all hosts, and Titan's peak memory during the upload.
+fn measure_file_upload(bench: &mut Bench, ssh_hosts: &SshHosts<'_>) -> io::Result<()> {
+    let bytes = ssh_hosts.transfer_bytes(TRANSFER_DURATION);
+    let host_count = ssh_hosts.hosts.len() as f64;
+    let name = format!("file upload to {} host(s)", ssh_hosts.hosts.len());
+    let baseline = "ssh HOST 'cat > f' to all hosts concurrently";
+    let threshold = Threshold::AtLeast(0.8, 0.95);
+    let mut peaks_mb = Vec::new();
+    bench.measure(MetricSpec::new(name, "MB/s", baseline, threshold), |runner| {
+        let file = create_random_file(runner.temp_dir(), bytes)?;
         let start = Instant::now();
         thread::scope(|scope| {
-            let copies: Vec<_> = site.hosts.iter().map(|host| scope.spawn(|| site.copy(host, &file, runner))).collect();
-            copies.into_iter().try_for_each(|copy| copy.join().expect("it calls only the system").map(drop))
+            let uploads: Vec<_> = ssh_hosts
+                .hosts
+                .iter()
+                .map(|host| scope.spawn(|| ssh_hosts.time_ssh_upload(host, &file, runner)))
+                .collect();
+            uploads
+                .into_iter()
+                .try_for_each(|upload| upload.join().expect("the upload thread does not panic").map(drop))
         })?;
-        let theirs = start.elapsed().as_secs_f64();
-        let base = file.to_string_lossy();
-        let base = base.replacen("/titan-bench", "/./titan-bench", 1);
-        let mut words = vec!["map"];
-        words.extend(site.place.iter().map(String::as_str));
-        words.extend(["--each-host", "--base", &base, "--", "true"]);
-        let ours = runner.drain(&mut runner.batch(&words))?;
-        peaks.push(ours.peak_bytes as f64 / 1e6);
-        Ok((all * bytes as f64 / ours.seconds / 1e6, all * bytes as f64 / theirs / 1e6))
+        let ssh_seconds = start.elapsed().as_secs_f64();
+        let base_path = file.to_string_lossy();
+        let base_path = base_path.replacen("/titan-bench", "/./titan-bench", 1);
+        let mut args = vec!["map"];
+        args.extend(ssh_hosts.all_hosts_args.iter().map(String::as_str));
+        args.extend(["--each-host", "--base", &base_path, "--", "true"]);
+        let titan_stats = runner.run_discarding_output(&mut runner.batch_command(&args))?;
+        peaks_mb.push(titan_stats.peak_bytes as f64 / 1e6);
+        Ok((host_count * bytes as f64 / titan_stats.seconds / 1e6, host_count * bytes as f64 / ssh_seconds / 1e6))
     })?;
     let name = "peak titan memory during upload";
-    let bound = "titan --version".to_owned();
-    let mut peaks = peaks.into_iter();
-    bench.add(Subject::new(name, "MB", bound, Target::Told), |runner| {
-        let idle = runner.drain(Command::new(runner.titan_file()).arg("--version"))?.peak_bytes as f64 / 1e6;
-        Ok((peaks.next().unwrap_or(idle), idle))
+    let baseline = "titan --version".to_owned();
+    let mut peaks_mb = peaks_mb.into_iter();
+    bench.measure(MetricSpec::new(name, "MB", baseline, Threshold::Informational), |runner| {
+        let idle_mb =
+            runner.run_discarding_output(Command::new(runner.titan_path()).arg("--version"))?.peak_bytes as f64 / 1e6;
+        Ok((peaks_mb.next().unwrap_or(idle_mb), idle_mb))
     })
 }
 
-/// Measures how soon a task ends after another one's failure has halted the batch, while the link is full.
-fn cancels(bench: &mut Bench, site: &Site<'_>) -> io::Result<()> {
-    let round_trip = site.round_trip_ms(&bench.runner)?;
-    for (what, flow) in [("upload", Flow::FileThere), ("download", Flow::OutputHere)] {
-        let name = format!("cancel latency during {what}");
-        let bound = "round trip + 100 ms";
-        let target = Target::AtMost(1.0, 0.5);
-        bench.add(Subject::new(name, "ms", bound, target), |runner| {
-            Ok((site.cancel(runner, flow)? * 1e3, round_trip + CANCEL_MS))
+/// Measures how quickly `--halt` cancels a running task while the link is saturated.
+fn measure_cancel_latency(bench: &mut Bench, ssh_hosts: &SshHosts<'_>) -> io::Result<()> {
+    let round_trip_ms = ssh_hosts.round_trip_ms(&bench.runner)?;
+    for (direction, transfer) in [("upload", TransferKind::FileUpload), ("download", TransferKind::OutputDownload)] {
+        let name = format!("cancel latency during {direction}");
+        let baseline = "round trip + 100 ms";
+        let threshold = Threshold::AtMost(1.0, 0.5);
+        bench.measure(MetricSpec::new(name, "ms", baseline, threshold), |runner| {
+            Ok((ssh_hosts.time_cancellation(runner, transfer)? * 1e3, round_trip_ms + CANCEL_BUDGET_MS))
         })?;
     }
     Ok(())
 }
 
-impl<'a> Site<'a> {
-    /// Selects the first hosts of a cluster that are reached by ssh, and measures the link. `file` is the cluster's file, if it has one.
-    fn new(cluster: &'a Cluster, file: Option<&Path>, runner: &Runner) -> io::Result<Self> {
-        let by_ssh = cluster.hosts.iter().filter(|host| matches!(host.reach, Reach::Ssh { .. }));
-        let hosts: Vec<&Host> = by_ssh.take(BLOB_HOSTS).collect();
+impl<'a> SshHosts<'a> {
+    /// Selects up to [`MAX_HOSTS`] SSH hosts from `cluster`, and measures the bandwidth from the first one.
+    fn new(cluster: &'a Cluster, cluster_file: Option<&Path>, runner: &CommandRunner) -> io::Result<Self> {
+        let ssh_reachable_hosts = cluster.hosts.iter().filter(|host| matches!(host.reach, Reach::Ssh { .. }));
+        let hosts: Vec<&Host> = ssh_reachable_hosts.take(MAX_HOSTS).collect();
         if hosts.is_empty() {
             return Err(io::Error::other("none of the selected hosts uses SSH"));
         }
-        let mut place = Vec::new();
-        if let Some(file) = file {
-            place.push(format!("--cluster={}", std::path::absolute(file)?.display()));
+        let mut all_hosts_args = Vec::new();
+        if let Some(file) = cluster_file {
+            all_hosts_args.push(format!("--cluster={}", std::path::absolute(file)?.display()));
         }
-        let mut first_place = place.clone();
+        let mut first_host_args = all_hosts_args.clone();
         let names: Vec<&str> = hosts.iter().map(|host| host.name.as_str()).collect();
-        first_place.push(format!("--hosts={}", names[0]));
-        place.push(format!("--hosts={}", names.join(",")));
-        let mut site = Self { cluster, hosts, place, first_place, rate: 0.0 };
-        let probe = runner.drain(&mut site.ssh(site.first(), &format!("head -c {PROBE_BYTES} /dev/zero")))?;
-        site.rate = PROBE_BYTES as f64 / (probe.seconds - probe.first).max(1e-3);
-        Ok(site)
+        first_host_args.push(format!("--hosts={}", names[0]));
+        all_hosts_args.push(format!("--hosts={}", names.join(",")));
+        let mut ssh_hosts = Self { cluster, hosts, all_hosts_args, first_host_args, download_bytes_per_second: 0.0 };
+        let probe = runner.run_discarding_output(
+            &mut ssh_hosts.ssh_command(ssh_hosts.first_host(), &format!("head -c {PROBE_BYTES} /dev/zero")),
+        )?;
+        ssh_hosts.download_bytes_per_second = PROBE_BYTES as f64 / (probe.seconds - probe.first_byte_seconds).max(1e-3);
+        Ok(ssh_hosts)
     }
 
-    fn first(&self) -> &Host {
+    fn first_host(&self) -> &Host {
         self.hosts[0]
     }
 
-    fn named(&self, command: &str) -> String {
-        command.replace("HOST", &self.first().name)
+    /// Replaces the `HOST` placeholder in `command` with the first host's name.
+    fn with_host_name(&self, command: &str) -> String {
+        command.replace("HOST", &self.first_host().name)
     }
 
-    fn bytes_for(&self, span: Duration) -> u64 {
-        ((self.rate * span.as_secs_f64()) as u64).clamp(1 << 20, MOST_BYTES)
+    /// Returns the size of a transfer that takes about `duration`.
+    fn transfer_bytes(&self, duration: Duration) -> u64 {
+        ((self.download_bytes_per_second * duration.as_secs_f64()) as u64).clamp(1 << 20, MAX_TRANSFER_BYTES)
     }
 
-    /// Returns a command of plain ssh, with a login of its own.
-    fn ssh(&self, host: &Host, remote: &str) -> Command {
+    /// Builds a plain `ssh` command. Connection sharing is disabled, so every command performs a full login.
+    fn ssh_command(&self, host: &Host, remote_command: &str) -> Command {
         let mut command = Command::new(SSH);
         command.args(["-T", "-o", "ControlPath=none"]);
-        command.args(Destination::of(host).arguments(&self.cluster.ssh)).arg(remote).stdin(Stdio::null());
+        command
+            .args(SshEndpoint::from_host(host).arguments(&self.cluster.ssh))
+            .arg(remote_command)
+            .stdin(Stdio::null());
         command
     }
 
-    /// Returns the words of a titan command that concerns the first host alone.
-    fn words<'w>(&'w self, command: &'w str, words: &[&'w str]) -> Vec<&'w str> {
-        [command].into_iter().chain(self.first_place.iter().map(String::as_str)).chain(words.iter().copied()).collect()
+    /// Returns the arguments that run a `titan` subcommand on the first host only.
+    fn args_for_first_host<'w>(&'w self, command: &'w str, args: &[&'w str]) -> Vec<&'w str> {
+        [command]
+            .into_iter()
+            .chain(self.first_host_args.iter().map(String::as_str))
+            .chain(args.iter().copied())
+            .collect()
     }
 
-    /// Returns `titan map` on the first host alone.
-    fn map_first(&self, runner: &Runner, words: &[&str]) -> Command {
-        runner.batch(&self.words("map", words))
+    /// Builds a `titan map` command that runs on the first host only.
+    fn map_on_first_host(&self, runner: &CommandRunner, args: &[&str]) -> Command {
+        runner.batch_command(&self.args_for_first_host("map", args))
     }
 
-    fn first_byte(&self, runner: &Runner) -> io::Result<f64> {
-        let words = ["--line-buffer", "--", "echo", ":::", "1"];
-        Ok(runner.drain(&mut self.map_first(runner, &words))?.first)
+    fn time_to_first_byte(&self, runner: &CommandRunner) -> io::Result<f64> {
+        let args = ["--line-buffer", "--", "echo", ":::", "1"];
+        Ok(runner.run_discarding_output(&mut self.map_on_first_host(runner, &args))?.first_byte_seconds)
     }
 
-    /// Returns the peak memory of the first host's agent after a task has written `bytes` to stderr.
-    fn agent_bytes(&self, runner: &Runner, bytes: u64) -> io::Result<u64> {
+    /// Returns the peak memory of the first host's agent after a task has written `bytes` bytes to stderr.
+    fn agent_peak_bytes(&self, runner: &CommandRunner, bytes: u64) -> io::Result<u64> {
         let script = format!("head -c {bytes} /dev/zero >&2; cat /proc/$PPID/status");
-        let output = self.map_first(runner, &["--", "sh", "-c", &script, ":::", "1"]).stderr(Stdio::null()).output()?;
+        let output =
+            self.map_on_first_host(runner, &["--", "sh", "-c", &script, ":::", "1"]).stderr(Stdio::null()).output()?;
         if !output.status.success() {
             return Err(io::Error::other(format!("titan map failed: {}", output.status)));
         }
-        memory::peak_in(&String::from_utf8_lossy(&output.stdout))
+        memory::parse_peak_bytes(&String::from_utf8_lossy(&output.stdout))
             .ok_or_else(|| io::Error::other("cannot read the memory usage of the remote agent"))
     }
 
-    /// Returns the file that the first host gets as its agent.
-    fn agent<'b>(&self, agents: &'b [Binary]) -> io::Result<&'b Path> {
-        let output = self.ssh(self.first(), "uname -sm").output()?;
+    /// Returns the path of the agent binary that matches the first host's platform.
+    fn agent_path<'b>(&self, agents: &'b [HostBinary]) -> io::Result<&'b Path> {
+        let output = self.ssh_command(self.first_host(), "uname -sm").output()?;
         let uname = String::from_utf8_lossy(&output.stdout);
         let agent = agents.iter().find(|agent| uname.trim_end().ends_with(agent.uname));
         agent.map(|agent| agent.path.as_path()).ok_or_else(|| io::Error::other("no agent is installed for the host"))
     }
 
-    /// Uploads a file with plain ssh, and returns the seconds that it took.
-    fn copy(&self, host: &Host, file: &Path, runner: &Runner) -> io::Result<f64> {
-        let mut command = self.ssh(host, "cat > .titan-bench && rm .titan-bench");
-        runner.drain(command.stdin(File::open(file)?)).map(|drained| drained.seconds)
+    /// Uploads a file with plain `ssh`, and returns the elapsed time in seconds.
+    fn time_ssh_upload(&self, host: &Host, file: &Path, runner: &CommandRunner) -> io::Result<f64> {
+        let mut command = self.ssh_command(host, "cat > .titan-bench && rm .titan-bench");
+        runner.run_discarding_output(command.stdin(File::open(file)?)).map(|stats| stats.seconds)
     }
 
-    fn round_trip_ms(&self, runner: &Runner) -> io::Result<f64> {
-        let ran = runner.titan(&self.words("hosts", &["--json"]), "")?;
-        let told: Value = serde_json::from_slice(&ran.stdout).map_err(io::Error::other)?;
-        Ok(told["hosts"][0]["round_trip_seconds"].as_f64().unwrap_or_default() * 1e3)
+    fn round_trip_ms(&self, runner: &CommandRunner) -> io::Result<f64> {
+        let output = runner.run_titan(&self.args_for_first_host("hosts", &["--json"]), "")?;
+        let report: Value = serde_json::from_slice(&output.stdout).map_err(io::Error::other)?;
+        Ok(report["hosts"][0]["round_trip_seconds"].as_f64().unwrap_or_default() * 1e3)
     }
 
-    /// Measures the seconds from the reported failure of one task to the end of another one that is cancelled for it.
-    fn cancel(&self, runner: &Runner, flow: Flow) -> io::Result<f64> {
-        let bytes = self.bytes_for(STREAM_SPAN * 3);
-        let shells = format!(
-            "case {{}} in 1) exec sleep 600;; 2) sleep {FULL_SPAN}; exit 1;; *) exec head -c {} /dev/zero;; esac",
-            if matches!(flow, Flow::OutputHere) { bytes } else { 0 },
+    /// Measures the time from one task's reported failure to the resulting cancellation of another task, in seconds.
+    fn time_cancellation(&self, runner: &CommandRunner, transfer: TransferKind) -> io::Result<f64> {
+        let bytes = self.transfer_bytes(TRANSFER_DURATION * 3);
+        let script = format!(
+            "case {{}} in 1) exec sleep 600;; 2) sleep {FAIL_AFTER_SECS}; exit 1;; *) exec head -c {} /dev/zero;; esac",
+            if matches!(transfer, TransferKind::OutputDownload) { bytes } else { 0 },
         );
-        let mut words = vec!["--progress", "json", "--halt", "now,fail=1", "-j3"];
-        let file = new_file(runner.folder(), if matches!(flow, Flow::FileThere) { bytes } else { 1 })?;
-        // Each task is given a file of its own. Only the third one's has content; the other two are empty.
-        let pattern = runner.folder().join("./blob-{}").to_string_lossy().into_owned();
-        fs::rename(&file, runner.folder().join("blob-3"))?;
-        for other in ["blob-1", "blob-2"] {
-            fs::write(runner.folder().join(other), "")?;
+        let mut args = vec!["--progress", "json", "--halt", "now,fail=1", "-j3"];
+        let file = create_random_file(
+            runner.temp_dir(),
+            if matches!(transfer, TransferKind::FileUpload) { bytes } else { 1 },
+        )?;
+        // Each task has its own input file. The third task performs the transfer, so the other two files are empty.
+        let input_pattern = runner.temp_dir().join("./blob-{}").to_string_lossy().into_owned();
+        fs::rename(&file, runner.temp_dir().join("blob-3"))?;
+        for file_name in ["blob-1", "blob-2"] {
+            fs::write(runner.temp_dir().join(file_name), "")?;
         }
-        words.extend(["-i", &pattern, "-s", &shells, ":::", "1", "2", "3"]);
-        let mut child = self.map_first(runner, &words).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
-        let told = BufReader::new(child.stderr.take().expect("it is piped"));
-        let mut failed = None;
-        let mut span = None;
-        for line in told.lines().map_while(Result::ok) {
+        args.extend(["-i", &input_pattern, "-s", &script, ":::", "1", "2", "3"]);
+        let mut child = self.map_on_first_host(runner, &args).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
+        let stderr = BufReader::new(child.stderr.take().expect("stderr is piped"));
+        let mut failed_at = None;
+        let mut latency = None;
+        for line in stderr.lines().map_while(Result::ok) {
             let event: Value = serde_json::from_str(&line).unwrap_or_default();
             match (event["type"].as_str(), event["task"].as_u64(), event["state"].as_str()) {
-                (Some("task"), Some(1), Some("FAILED")) => failed = Some(Instant::now()),
-                (Some("task"), Some(0), Some("CANCELLED")) => span = failed.map(|at| at.elapsed()),
+                (Some("task"), Some(1), Some("FAILED")) => failed_at = Some(Instant::now()),
+                (Some("task"), Some(0), Some("CANCELLED")) => {
+                    latency = failed_at.map(|failure_time| failure_time.elapsed());
+                }
                 _ => {}
             }
         }
         child.wait()?;
-        let span = span.ok_or_else(|| io::Error::other("no task was cancelled during the transfer"))?;
-        Ok(span.as_secs_f64())
+        let latency = latency.ok_or_else(|| io::Error::other("no task was cancelled during the transfer"))?;
+        Ok(latency.as_secs_f64())
     }
 }
 
-/// Makes a file of random bytes, which no host can have yet.
-fn new_file(folder: &Path, bytes: u64) -> io::Result<PathBuf> {
-    let path = folder.join("blob");
+/// Creates a file of random bytes, so that no host has its content cached.
+fn create_random_file(dir: &Path, bytes: u64) -> io::Result<PathBuf> {
+    let path = dir.join("blob");
     let mut random = File::open("/dev/urandom")?.take(bytes);
     io::copy(&mut random, &mut File::create(&path)?)?;
     Ok(path)

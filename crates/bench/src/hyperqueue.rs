@@ -1,77 +1,89 @@
-//! HyperQueue, run as its users run it while it is measured: a server that keeps a journal, and a worker with all cores of this machine.
+//! Runs HyperQueue for comparison, in a typical setup: a server with a journal, and one worker that uses all local
+//! cores.
 
 use std::path::PathBuf;
 use std::process::Child;
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
-use titan_launch::child::is_program;
+use titan_launch::child::program_exists;
 
-use crate::runner::{Ran, Runner};
+use crate::runner::{CommandRunner, TimedOutput};
 
-const HQ: &str = "hq";
-/// Longest time that HyperQueue may take to start, or to end when it is asked to.
-const SPAN: Duration = Duration::from_secs(20);
-const LOOK_SPAN: Duration = Duration::from_millis(50);
+const HQ_PROGRAM: &str = "hq";
+/// How long HyperQueue may take to start or to shut down.
+const START_STOP_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(crate) fn is_installed() -> bool {
-    is_program(HQ)
+    program_exists(HQ_PROGRAM)
 }
 
-/// A running HyperQueue. It ends when this value is dropped.
+/// A running HyperQueue server and worker. Both are stopped on drop.
 pub(crate) struct HyperQueue<'r> {
-    runner: &'r Runner,
-    /// Folder in which its programs find each other.
-    folder: PathBuf,
+    runner: &'r CommandRunner,
+    /// The `--server-dir` through which the worker and clients find the server.
+    server_dir: PathBuf,
     server: Child,
     worker: Option<Child>,
 }
 
 impl<'r> HyperQueue<'r> {
-    /// Starts a server and a worker, which have nothing to do yet.
-    pub(crate) fn start(runner: &'r Runner) -> io::Result<Self> {
-        let folder = runner.folder().join("hyperqueue");
-        fs::create_dir(&folder)?;
-        let meets = folder.to_string_lossy().into_owned();
-        let journal = folder.join("journal").to_string_lossy().into_owned();
-        let server = [HQ, "--server-dir", &meets, "server", "start", "--host", "localhost", "--journal", &journal];
-        let mut this = Self { runner, folder, server: runner.spawn(&server)?, worker: None };
-        this.wait_for("server", &["server", "info"], "Server")?;
-        this.worker = Some(runner.spawn(&[HQ, "--server-dir", &meets, "worker", "start"])?);
-        this.wait_for("worker", &["worker", "list"], "RUNNING")?;
-        Ok(this)
+    /// Starts a server and a worker, and waits until both are ready.
+    pub(crate) fn start(runner: &'r CommandRunner) -> io::Result<Self> {
+        let server_dir = runner.temp_dir().join("hyperqueue");
+        fs::create_dir(&server_dir)?;
+        let server_dir_arg = server_dir.to_string_lossy().into_owned();
+        let journal = server_dir.join("journal").to_string_lossy().into_owned();
+        let server_args = [
+            HQ_PROGRAM,
+            "--server-dir",
+            &server_dir_arg,
+            "server",
+            "start",
+            "--host",
+            "localhost",
+            "--journal",
+            &journal,
+        ];
+        let mut hyperqueue = Self { runner, server_dir, server: runner.spawn_background(&server_args)?, worker: None };
+        hyperqueue.wait_for("server", &["server", "info"], "Server")?;
+        hyperqueue.worker =
+            Some(runner.spawn_background(&[HQ_PROGRAM, "--server-dir", &server_dir_arg, "worker", "start"])?);
+        hyperqueue.wait_for("worker", &["worker", "list"], "RUNNING")?;
+        Ok(hyperqueue)
     }
 
-    /// Submits `tasks` tasks, numbered from 1, each of which runs `command`.
-    pub(crate) fn submit(&self, options: &[&str], tasks: u32, command: &[&str]) -> io::Result<Ran> {
-        let array = format!("1-{tasks}");
-        self.ask(&[&["submit", "--array", &array], options, &["--"], command].concat())
+    /// Submits an array of `task_count` tasks, numbered from 1, that each run `command`.
+    pub(crate) fn submit_array(&self, options: &[&str], task_count: u32, command: &[&str]) -> io::Result<TimedOutput> {
+        let array = format!("1-{task_count}");
+        self.run_client(&[&["submit", "--array", &array], options, &["--"], command].concat())
     }
 
-    pub(crate) fn submit_one(&self, command: &[&str]) -> io::Result<Ran> {
-        self.ask(&[&["submit", "--wait", "--"], command].concat())
+    pub(crate) fn submit_and_wait(&self, command: &[&str]) -> io::Result<TimedOutput> {
+        self.run_client(&[&["submit", "--wait", "--"], command].concat())
     }
 
-    /// Returns the peak memory of the server so far, in bytes.
-    pub(crate) fn server_bytes(&self) -> io::Result<u64> {
+    /// Returns the server's peak memory so far.
+    pub(crate) fn server_peak_bytes(&self) -> io::Result<u64> {
         let peak = titan_platform::tree::peak_resident_bytes(rustix::process::Pid::from_child(&self.server))?;
         peak.ok_or_else(|| io::Error::other("the HyperQueue server has exited"))
     }
 
-    fn ask(&self, words: &[&str]) -> io::Result<Ran> {
-        let folder = self.folder.to_string_lossy();
-        self.runner.program(&[&[HQ, "--server-dir", &folder], words].concat(), "")
+    fn run_client(&self, args: &[&str]) -> io::Result<TimedOutput> {
+        let server_dir = self.server_dir.to_string_lossy();
+        self.runner.run_program(&[&[HQ_PROGRAM, "--server-dir", &server_dir], args].concat(), "")
     }
 
-    /// Waits until the answer to a command contains `word`.
-    fn wait_for(&self, what: &str, words: &[&str], word: &str) -> io::Result<()> {
-        let until = Instant::now() + SPAN;
+    /// Polls the client command `args` until its output contains `needle`. `component` is used in the timeout error.
+    fn wait_for(&self, component: &str, args: &[&str], needle: &str) -> io::Result<()> {
+        let deadline = Instant::now() + START_STOP_TIMEOUT;
         loop {
-            let answer = self.ask(words).map(|ran| String::from_utf8_lossy(&ran.stdout).into_owned());
-            match answer {
-                Ok(answer) if answer.contains(word) => return Ok(()),
-                _ if Instant::now() < until => thread::sleep(LOOK_SPAN),
-                _ => return Err(io::Error::other(format!("the HyperQueue {what} did not start"))),
+            let stdout = self.run_client(args).map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
+            match stdout {
+                Ok(stdout) if stdout.contains(needle) => return Ok(()),
+                _ if Instant::now() < deadline => thread::sleep(POLL_INTERVAL),
+                _ => return Err(io::Error::other(format!("the HyperQueue {component} did not start"))),
             }
         }
     }
@@ -79,10 +91,10 @@ impl<'r> HyperQueue<'r> {
 
 impl Drop for HyperQueue<'_> {
     fn drop(&mut self) {
-        // The worker ends first, since it would look for its server otherwise.
+        // Stop the worker first, so that it does not try to reach a server that has exited.
         for child in self.worker.iter_mut().chain([&mut self.server]) {
-            self.runner.end(child, SPAN);
+            self.runner.terminate(child, START_STOP_TIMEOUT);
         }
-        let _ = fs::remove_dir_all(&self.folder);
+        let _ = fs::remove_dir_all(&self.server_dir);
     }
 }

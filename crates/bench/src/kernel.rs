@@ -1,43 +1,44 @@
-//! Measures the Mandelbrot kernel on one core: the iterations of each view, against the speed of the bare iteration, which is the
-//! floating-point limit.
+//! Benchmarks the Mandelbrot kernel on one core. The baseline is the CPU's floating-point peak: the same iteration with
+//! no escape test.
 //!
-//! Views A and D are limited by replacing escaped pixels in their SIMD lanes, at about 70 cycles each. B and E skip interior points.
+//! In views A and D, the bottleneck is refilling the SIMD lanes of escaped pixels, at about 70 cycles per pixel. Views
+//! B and E benefit from skipping interior points.
 
 use std::io;
 use std::time::Duration;
 
+use kernels::benchmark::{BENCH_VIEWS, BenchView, peak_iteration_rate, view_iteration_rate};
 use kernels::mandelbrot::escape::Simd;
-use kernels::measure::{VIEWS, View, limit, rate};
 
 use crate::Bench;
-use crate::figure::{Subject, Target};
+use crate::metric::{MetricSpec, Threshold};
 
-/// Time for which the limit is measured before each run.
-const LIMIT_SPAN: Duration = Duration::from_secs(1);
+/// How long the peak rate is measured before each run.
+const PEAK_SAMPLE_DURATION: Duration = Duration::from_secs(1);
 
-/// Shortest time for which a view is computed in each run.
-const VIEW_SPAN: Duration = Duration::from_secs(1);
+/// Minimum time spent computing a view in each run.
+const MIN_VIEW_DURATION: Duration = Duration::from_secs(1);
 
-/// Measures every view with every vector instruction set of this CPU.
+/// Measures every view with every vector instruction set that the CPU supports.
 pub(crate) fn measure(bench: &mut Bench) -> io::Result<()> {
     for simd in Simd::available().filter(|simd| *simd != Simd::Portable) {
-        for view in &VIEWS {
-            let name = format!("{} ({}), {}", view.name, view.about, simd.name());
-            bench.add(Subject::new(name, "Giter/s", "single-core peak", target(view)), |_| {
-                let bound = limit(simd, 1, LIMIT_SPAN);
-                Ok((rate(view, simd, VIEW_SPAN) / 1e9, bound / 1e9))
+        for view in &BENCH_VIEWS {
+            let name = format!("{} ({}), {}", view.name, view.description, simd.name());
+            bench.measure(MetricSpec::new(name, "Giter/s", "single-core peak", threshold(view)), |_| {
+                let peak_rate = peak_iteration_rate(simd, 1, PEAK_SAMPLE_DURATION);
+                Ok((view_iteration_rate(view, simd, MIN_VIEW_DURATION) / 1e9, peak_rate / 1e9))
             })?;
         }
     }
     Ok(())
 }
 
-fn target(view: &View) -> Target {
+fn threshold(view: &BenchView) -> Threshold {
     match view.name {
-        "A" => Target::AtLeast(0.65, 0.80),
-        "B" => Target::AtLeast(1.3, 1.8),
-        "C" => Target::AtLeast(0.80, 0.90),
-        "D" => Target::AtLeast(0.50, 0.65),
-        _ => Target::Told,
+        "A" => Threshold::AtLeast(0.65, 0.80),
+        "B" => Threshold::AtLeast(1.3, 1.8),
+        "C" => Threshold::AtLeast(0.80, 0.90),
+        "D" => Threshold::AtLeast(0.50, 0.65),
+        _ => Threshold::Informational,
     }
 }

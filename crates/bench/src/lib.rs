@@ -1,23 +1,31 @@
-//! Measures titan on this machine, for `titan bench`. Each figure stands beside its bound, which is measured in the same run.
+//! The benchmarks behind `titan bench`. Each metric is compared with a baseline that is measured in the same run.
 //!
 //! # Layout
-//! - `figure`: a ratio with its target, measured several times, and the printed table.
-//! - The sections: `kernel` (shares of the floating-point limit), `picture` (a whole command, and PNG), `start` (start-up, one task),
-//!   `tasks` (processes and kernel tasks per second, and other programs), `array` (a million tasks), `hosts` (everything over ssh).
-//! - `runner`: runs titan and other programs as a user would; `memory`: watches their memory.
-//! - `hyperqueue`: runs HyperQueue, which needs a server.
+//! Each benchmark section has a module:
+//! - `kernel`: the Mandelbrot iteration rate against the CPU's floating-point peak.
+//! - `image`: end-to-end rendering and PNG encoding.
+//! - `startup`: startup latency and the duration of a one-task batch.
+//! - `tasks`: task throughput, compared with other tools.
+//! - `array`: a batch of a million tasks.
+//! - `hosts`: startup latency and transfer rates over SSH.
+//!
+//! The sections share these modules:
+//! - `metric`: repeats a measurement, checks it against its threshold and formats the results.
+//! - `runner`: runs Titan and other programs as subprocesses.
+//! - `memory`: tracks the peak memory of a subprocess.
+//! - `hyperqueue`: manages a HyperQueue server and worker.
 
 #![forbid(unsafe_code)]
 
 mod array;
-mod figure;
 mod hosts;
 mod hyperqueue;
+mod image;
 mod kernel;
 mod memory;
-mod picture;
+mod metric;
 mod runner;
-mod start;
+mod startup;
 mod tasks;
 
 use std::path::PathBuf;
@@ -27,13 +35,13 @@ use clap::ValueEnum;
 use serde_json::{Value, json};
 use titan_config::cluster::Cluster;
 
-use figure::{Figure, Subject};
 use kernels::mandelbrot::escape::Simd;
-use runner::Runner;
+use metric::{Metric, MetricSpec};
+use runner::CommandRunner;
 
 /// A part of what is measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Section {
+pub enum BenchSection {
     /// Mandelbrot iteration rate, against the floating-point peak of one core
     Kernel,
     /// End-to-end image rendering and PNG encoding
@@ -49,116 +57,122 @@ pub enum Section {
     Hosts,
 }
 
-/// The parts to measure, and how.
+/// Options for a benchmark run.
 #[derive(Debug)]
-pub struct Options {
-    /// The sections; none: all of them.
-    pub sections: Vec<Section>,
-    /// Number of times that each figure is measured, after once to warm up.
+pub struct BenchOptions {
+    /// The sections to run. If empty, all sections run.
+    pub sections: Vec<BenchSection>,
+    /// Number of runs per metric, after one warm-up run.
     pub runs: u32,
-    /// True if other programs are measured too.
-    pub peers: bool,
-    /// Hosts for the section of that name.
-    pub place: Option<Targets>,
-    /// Receives each figure as a sentence, as soon as it is there.
-    pub tell: fn(&str),
+    /// Whether to also benchmark other installed tools, such as GNU parallel.
+    pub include_peers: bool,
+    /// The hosts for the `hosts` section, which is skipped if this is `None`.
+    pub hosts: Option<BenchHosts>,
+    /// Called with a one-line summary after each metric is measured.
+    pub on_progress: fn(&str),
 }
 
-/// Hosts to measure.
+/// The remote hosts to benchmark.
 #[derive(Debug)]
-pub struct Targets {
-    /// The hosts.
+pub struct BenchHosts {
+    /// The cluster that contains the selected hosts.
     pub cluster: Cluster,
-    /// The cluster file that they are from, if they are from one.
-    pub file: Option<PathBuf>,
+    /// The cluster file that defines the hosts, if any.
+    pub cluster_file: Option<PathBuf>,
 }
 
-/// A measurement that may run programs and write files.
+/// A benchmark run. Owns a temporary directory and collects the metrics.
 #[derive(Debug)]
 pub struct Bench {
-    options: Options,
-    runner: Runner,
-    /// Name of the section that is measured now.
-    section: String,
-    figures: Vec<Figure>,
+    options: BenchOptions,
+    runner: CommandRunner,
+    /// Name of the section that is running.
+    current_section: String,
+    metrics: Vec<Metric>,
 }
 
 impl Bench {
-    /// Makes a folder for a measurement.
+    /// Prepares a benchmark run.
     ///
     /// # Errors
-    /// The folder can't be made.
-    pub fn new(options: Options) -> io::Result<Self> {
-        Ok(Self { options, runner: Runner::new()?, section: String::new(), figures: Vec::new() })
+    /// Fails if the temporary directory cannot be created.
+    pub fn new(options: BenchOptions) -> io::Result<Self> {
+        Ok(Self { options, runner: CommandRunner::new()?, current_section: String::new(), metrics: Vec::new() })
     }
 
-    /// Returns a function that ends the programs and removes the files of the measurement, for a process that ends early.
-    pub fn clearer(&self) -> impl FnOnce() + Send + use<> {
-        let folder = self.runner.folder().to_owned();
-        let lasting = self.runner.lasting();
+    /// Returns a function that kills the background processes and removes the temporary directory. Call it before
+    /// exiting early, when destructors will not run.
+    pub fn cleanup_fn(&self) -> impl FnOnce() + Send + use<> {
+        let dir = self.runner.temp_dir().to_owned();
+        let background_processes = self.runner.background_processes();
         move || {
-            lasting.end();
-            let _ = fs::remove_dir_all(&folder);
+            background_processes.kill_all();
+            let _ = fs::remove_dir_all(&dir);
         }
     }
 
-    /// Measures all that was asked for.
+    /// Runs the selected sections.
     ///
     /// # Errors
-    /// Something can't be measured.
-    pub fn run(mut self) -> io::Result<Figures> {
-        let place = self.options.place.take();
-        for &section in Section::value_variants() {
+    /// Fails if any benchmark cannot run.
+    pub fn run(mut self) -> io::Result<BenchReport> {
+        let hosts = self.options.hosts.take();
+        for &section in BenchSection::value_variants() {
             if self.options.sections.is_empty() || self.options.sections.contains(&section) {
-                self.section = section.to_possible_value().expect("none is hidden").get_name().to_owned();
+                self.current_section = section.to_possible_value().expect("no section is hidden").get_name().to_owned();
                 match section {
-                    Section::Kernel => kernel::measure(&mut self)?,
-                    Section::Picture => picture::measure(&mut self)?,
-                    Section::Start => start::measure(&mut self)?,
-                    Section::Tasks => tasks::measure(&mut self)?,
-                    Section::Array => array::measure(&mut self)?,
-                    Section::Hosts => place.iter().try_for_each(|place| hosts::measure(&mut self, place))?,
+                    BenchSection::Kernel => kernel::measure(&mut self)?,
+                    BenchSection::Picture => image::measure(&mut self)?,
+                    BenchSection::Start => startup::measure(&mut self)?,
+                    BenchSection::Tasks => tasks::measure(&mut self)?,
+                    BenchSection::Array => array::measure(&mut self)?,
+                    BenchSection::Hosts => hosts.iter().try_for_each(|hosts| hosts::measure(&mut self, hosts))?,
                 }
             }
         }
-        Ok(Figures(self.figures))
+        Ok(BenchReport(self.metrics))
     }
 
-    /// Returns the number of cores. Each of them is kept busy.
-    fn cores() -> usize {
+    /// Returns the number of cores that the parallel benchmarks use.
+    fn core_count() -> usize {
         std::thread::available_parallelism().map_or(1, usize::from)
     }
 
-    /// Measures a figure and keeps it.
-    fn add(&mut self, subject: Subject, mut measure: impl FnMut(&Runner) -> io::Result<(f64, f64)>) -> io::Result<()> {
-        let figure = Figure::take(self.section.clone(), subject, self.options.runs, || measure(&self.runner))?;
-        (self.options.tell)(&figure.sentence());
-        self.figures.push(figure);
+    /// Measures a metric, reports it through `on_progress` and stores it. `sample` returns the measured value and the
+    /// baseline value.
+    fn measure(
+        &mut self,
+        spec: MetricSpec,
+        mut sample: impl FnMut(&CommandRunner) -> io::Result<(f64, f64)>,
+    ) -> io::Result<()> {
+        let metric = Metric::measure(self.current_section.clone(), spec, self.options.runs, || sample(&self.runner))?;
+        (self.options.on_progress)(&metric.progress_message());
+        self.metrics.push(metric);
         Ok(())
     }
 }
 
-/// The figures of a measurement.
+/// The metrics of a completed benchmark run.
 #[derive(Debug)]
-pub struct Figures(Vec<Figure>);
+pub struct BenchReport(Vec<Metric>);
 
-impl Figures {
-    /// Returns the number of figures, and the number of those that are worse than half of what is promised.
-    pub fn count(&self) -> (usize, usize) {
-        (self.0.len(), self.0.iter().filter(|figure| figure.is_far_off()).count())
+impl BenchReport {
+    /// Returns the total number of metrics, and the number that miss their limit by more than a factor of two.
+    pub fn total_and_severe_misses(&self) -> (usize, usize) {
+        (self.0.len(), self.0.iter().filter(|metric| metric.is_severe_miss()).count())
     }
 
-    /// Returns them as a table for people.
-    pub fn table(&self) -> String {
-        figure::table(&self.0)
+    /// Formats the report as a Markdown table.
+    pub fn to_table(&self) -> String {
+        metric::format_table(&self.0)
     }
 
-    /// Returns them as JSON, with what they depend on.
-    pub fn json(&self) -> Value {
+    /// Returns the report as JSON, including the machine's core count and instruction set.
+    pub fn to_json(&self) -> Value {
         json!({
-            "cores": Bench::cores(),
-            "simd": Simd::chosen().name(),
-            "figures": self.0.iter().map(Figure::json).collect::<Vec<_>>(),
+            "cores": Bench::core_count(),
+            "simd": Simd::selected().name(),
+            "figures": self.0.iter().map(Metric::to_json).collect::<Vec<_>>(),
         })
     }
 }

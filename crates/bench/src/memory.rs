@@ -1,4 +1,6 @@
-//! Peak memory of a process. `wait4` doesn't tell it: its figure begins with the memory that the parent had when it spawned the process.
+//! Measures a process's peak memory by polling.
+//!
+//! `wait4` is unsuitable, because the peak that it reports includes the parent's memory at the time of the spawn.
 
 use std::io;
 use std::process::Child;
@@ -8,25 +10,26 @@ use std::time::Duration;
 use rustix::process::Pid;
 use titan_platform::tree::peak_resident_bytes;
 
-/// Time between two looks. Memory that a process takes in its last moment may be missed.
-const LOOK_SPAN: Duration = Duration::from_millis(10);
+/// Memory allocated within this interval before the process exits may be missed.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Watches a process that hasn't been waited for, until it has ended. The thread returns its peak memory in bytes.
-pub(crate) fn watch(child: &Child) -> JoinHandle<io::Result<u64>> {
+/// Spawns a thread that polls `child` until it exits, and returns its peak memory in bytes. `child` must not have been
+/// reaped yet.
+pub(crate) fn watch_peak(child: &Child) -> JoinHandle<io::Result<u64>> {
     let pid = Pid::from_child(child);
     thread::spawn(move || {
         let mut peak = 0;
-        // An ended process has no memory, even before it is waited for.
+        // A zombie reports no memory, so the loop ends even if the process has not been reaped.
         while let Some(bytes) = peak_resident_bytes(pid)? {
             peak = bytes.max(peak);
-            thread::sleep(LOOK_SPAN);
+            thread::sleep(POLL_INTERVAL);
         }
         Ok(peak)
     })
 }
 
-/// Reads the high-water mark from the text of a `/proc/PID/status`, in bytes.
-pub(crate) fn peak_in(status: &str) -> Option<u64> {
+/// Parses the peak resident set size (`VmHWM`) from the contents of `/proc/PID/status`.
+pub(crate) fn parse_peak_bytes(status: &str) -> Option<u64> {
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
     line.trim().strip_suffix(" kB")?.parse::<u64>().ok()?.checked_mul(1 << 10)
 }
@@ -36,8 +39,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_high_water_mark_counts() {
-        assert_eq!(peak_in("Name:\tx\nVmHWM:\t    2048 kB\nVmRSS:\t 4 kB\n"), Some(2 << 20));
-        assert_eq!(peak_in("Name:\tx\nState:\tZ (zombie)\n"), None);
+    fn parses_high_water_mark_if_present() {
+        assert_eq!(parse_peak_bytes("Name:\tx\nVmHWM:\t    2048 kB\nVmRSS:\t 4 kB\n"), Some(2 << 20));
+        assert_eq!(parse_peak_bytes("Name:\tx\nState:\tZ (zombie)\n"), None);
     }
 }

@@ -1,4 +1,4 @@
-//! Runs titan and other programs as a user would, in a folder of its own that is removed afterwards.
+//! Runs and times Titan and other programs as subprocesses, in a temporary directory that is removed on drop.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -16,18 +16,18 @@ use serde_json::Value;
 use crate::memory;
 
 #[derive(Debug)]
-pub(crate) struct Runner {
-    titan: PathBuf,
-    folder: PathBuf,
-    lasting: Lasting,
+pub(crate) struct CommandRunner {
+    titan_path: PathBuf,
+    temp_dir: PathBuf,
+    background_processes: BackgroundProcesses,
 }
 
-/// Programs that keep running while others are measured. They are noted here so that they end if the measurement is ended early.
+/// The PIDs of running background processes, tracked so that they can be killed if the benchmark is interrupted.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Lasting(Arc<Mutex<Vec<Pid>>>);
+pub(crate) struct BackgroundProcesses(Arc<Mutex<Vec<Pid>>>);
 
-impl Lasting {
-    pub(crate) fn end(&self) {
+impl BackgroundProcesses {
+    pub(crate) fn kill_all(&self) {
         for pid in self.lock().drain(..) {
             let _ = kill_process(pid, Signal::KILL);
         }
@@ -38,241 +38,252 @@ impl Lasting {
     }
 }
 
-/// Output and duration of a program that ended well.
+/// The wall time and stdout of a successful process.
 #[derive(Debug)]
-pub(crate) struct Ran {
+pub(crate) struct TimedOutput {
     pub(crate) seconds: f64,
     pub(crate) stdout: Vec<u8>,
 }
 
-/// Times and memory of a program that ended well. Its output is discarded.
+/// The timings and peak memory of a successful process.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Drained {
-    /// Seconds from the start to the first byte of output, or to the end if there is none.
-    pub(crate) first: f64,
+pub(crate) struct ProcessStats {
+    /// Time until the first byte on stdout, or until exit if there was no output.
+    pub(crate) first_byte_seconds: f64,
     pub(crate) seconds: f64,
     pub(crate) peak_bytes: u64,
 }
 
-/// Result of a titan process that was stopped.
+/// Statistics of a batch that finished or was stopped early.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Stopped {
-    /// Peak memory of the process, in bytes.
+pub(crate) struct BatchStats {
+    /// Peak memory of the `titan` process.
     pub(crate) peak_bytes: u64,
-    pub(crate) completed: u64,
+    pub(crate) completed_tasks: u64,
 }
 
-const READ_BYTES: usize = 256 << 10;
-/// Time between two checks while waiting.
-const LOOK_SPAN: Duration = Duration::from_millis(20);
+const READ_BUFFER_BYTES: usize = 256 << 10;
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-impl Runner {
-    /// Makes a new folder for batches and pictures.
+impl CommandRunner {
+    /// Creates a runner with a new temporary directory.
     pub(crate) fn new() -> io::Result<Self> {
-        let folder = std::env::temp_dir().join(format!("titan-bench-{}", std::process::id()));
-        fs::DirBuilder::new().mode(0o700).create(&folder)?;
-        Ok(Self { titan: titan_platform::executable::path()?, folder, lasting: Lasting::default() })
+        let temp_dir = std::env::temp_dir().join(format!("titan-bench-{}", std::process::id()));
+        fs::DirBuilder::new().mode(0o700).create(&temp_dir)?;
+        Ok(Self {
+            titan_path: titan_platform::executable::path()?,
+            temp_dir,
+            background_processes: BackgroundProcesses::default(),
+        })
     }
 
-    /// Returns the folder in which files may be put.
-    pub(crate) fn folder(&self) -> &Path {
-        &self.folder
+    pub(crate) fn temp_dir(&self) -> &Path {
+        &self.temp_dir
     }
 
-    /// Runs titan itself, without the cluster file that the environment may name.
-    pub(crate) fn titan(&self, words: &[&str], stdin: &str) -> io::Result<Ran> {
-        let mut command = Command::new(&self.titan);
-        command.args(words).env_remove("TITAN_CLUSTER");
+    /// Runs `titan`, ignoring any cluster file set in the environment.
+    pub(crate) fn run_titan(&self, args: &[&str], stdin: &str) -> io::Result<TimedOutput> {
+        let mut command = Command::new(&self.titan_path);
+        command.args(args).env_remove("TITAN_CLUSTER");
         self.run(command, stdin)
     }
 
-    /// Runs a batch on this machine, and returns its summary too.
-    pub(crate) fn summary(&self, words: &[&str]) -> io::Result<(Ran, Value)> {
-        let ran = self.run(self.batch(&[words, &["--local", "--json"]].concat()), "")?;
-        let summary = serde_json::from_slice(&ran.stdout).map_err(io::Error::other)?;
-        Ok((ran, summary))
+    /// Runs a batch locally, and returns its output and parsed JSON summary.
+    pub(crate) fn run_local_batch(&self, args: &[&str]) -> io::Result<(TimedOutput, Value)> {
+        let output = self.run(self.batch_command(&[args, &["--local", "--json"]].concat()), "")?;
+        let summary = serde_json::from_slice(&output.stdout).map_err(io::Error::other)?;
+        Ok((output, summary))
     }
 
-    /// Runs `titan map` with a command on this machine.
-    pub(crate) fn map(&self, command: &[&str], stdin: &str) -> io::Result<Ran> {
-        self.run(self.batch(&[&["map", "--local", "--"], command].concat()), stdin)
+    /// Runs `command` locally through `titan map`.
+    pub(crate) fn run_local_map(&self, command: &[&str], stdin: &str) -> io::Result<TimedOutput> {
+        self.run(self.batch_command(&[&["map", "--local", "--"], command].concat()), stdin)
     }
 
-    pub(crate) fn program(&self, words: &[&str], stdin: &str) -> io::Result<Ran> {
-        let mut command = Command::new(words[0]);
-        command.args(&words[1..]);
+    pub(crate) fn run_program(&self, args: &[&str], stdin: &str) -> io::Result<TimedOutput> {
+        let mut command = Command::new(args[0]);
+        command.args(&args[1..]);
         self.run(command, stdin)
     }
 
-    /// Starts a program that keeps running.
-    pub(crate) fn spawn(&self, words: &[&str]) -> io::Result<Child> {
-        let mut command = Command::new(words[0]);
-        command.args(&words[1..]).current_dir(&self.folder);
+    /// Starts a background process, which runs until [`Self::terminate`] is called.
+    pub(crate) fn spawn_background(&self, args: &[&str]) -> io::Result<Child> {
+        let mut command = Command::new(args[0]);
+        command.args(&args[1..]).current_dir(&self.temp_dir);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        // The lock is held while the program starts, so that whoever ends all programs ends this one too.
-        let mut lasting = self.lasting.lock();
-        let child = command.spawn().map_err(|error| named(words[0].as_ref(), &error))?;
-        lasting.push(Pid::from_child(&child));
+        // Hold the lock while spawning, so that a concurrent `kill_all` cannot miss the new process.
+        let mut background_pids = self.background_processes.lock();
+        let child = command.spawn().map_err(|error| with_program_name(args[0].as_ref(), &error))?;
+        background_pids.push(Pid::from_child(&child));
         Ok(child)
     }
 
-    /// Ends a program that was started by `spawn`. It is killed if it takes longer than `span`.
-    pub(crate) fn end(&self, child: &mut Child, span: Duration) {
+    /// Sends SIGTERM to a background process, and SIGKILL if it has not exited within `timeout`.
+    pub(crate) fn terminate(&self, child: &mut Child, timeout: Duration) {
         let pid = Pid::from_child(child);
         let _ = kill_process(pid, Signal::TERM);
-        let until = Instant::now() + span;
-        while matches!(child.try_wait(), Ok(None)) && Instant::now() < until {
-            thread::sleep(LOOK_SPAN);
+        let deadline = Instant::now() + timeout;
+        while matches!(child.try_wait(), Ok(None)) && Instant::now() < deadline {
+            thread::sleep(POLL_INTERVAL);
         }
-        // From here on nobody else may end the program: once it was waited for, its number could be another process's.
-        self.lasting.lock().retain(|lasting| *lasting != pid);
+        // Stop tracking the PID, so that `kill_all` does not signal it later: a reaped process's PID can be reused.
+        self.background_processes.lock().retain(|background_pid| *background_pid != pid);
         let _ = child.kill();
         let _ = child.wait();
     }
 
-    pub(crate) fn lasting(&self) -> Lasting {
-        self.lasting.clone()
+    pub(crate) fn background_processes(&self) -> BackgroundProcesses {
+        self.background_processes.clone()
     }
 
-    /// Runs titan until it prints `what` on stderr, and stops it then. Returns the seconds until that line.
-    pub(crate) fn until_said(&self, words: &[&str], what: &str) -> io::Result<f64> {
+    /// Runs `titan` until a line on its stderr contains `needle`, and then stops it. Returns the time until that line,
+    /// in seconds.
+    pub(crate) fn time_until_stderr_contains(&self, args: &[&str], needle: &str) -> io::Result<f64> {
         let start = Instant::now();
-        let mut child = self.batch(words).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
-        let mut lines = BufReader::new(child.stderr.take().expect("it is piped")).lines();
-        let mut last = String::new();
-        let mut is_it = |line: String| {
-            last = line;
-            last.contains(what)
+        let mut child = self.batch_command(args).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
+        let mut lines = BufReader::new(child.stderr.take().expect("stderr is piped")).lines();
+        let mut last_line = String::new();
+        let mut is_match = |line: String| {
+            last_line = line;
+            last_line.contains(needle)
         };
-        let said = lines.by_ref().map_while(Result::ok).any(&mut is_it);
+        let found_match = lines.by_ref().map_while(Result::ok).any(&mut is_match);
         let seconds = start.elapsed().as_secs_f64();
         kill_process(Pid::from_child(&child), Signal::TERM)?;
-        // Lines that titan prints while it stops have to be read, or it would wait for that.
+        // Keep reading stderr, or `titan` could block on a full pipe while shutting down.
         lines.for_each(drop);
         child.wait()?;
-        said.then_some(seconds)
-            .ok_or_else(|| io::Error::other(format!("titan {} started no task: {last}", words.join(" "))))
+        found_match
+            .then_some(seconds)
+            .ok_or_else(|| io::Error::other(format!("titan {} started no task: {last_line}", args.join(" "))))
     }
 
-    /// Runs titan until `holds` returns true, and stops it then, or until its batch is over.
-    pub(crate) fn until(&self, words: &[&str], holds: impl Fn() -> bool) -> io::Result<Stopped> {
+    /// Runs a batch until it finishes or `should_stop` returns `true`.
+    pub(crate) fn run_batch_until(&self, args: &[&str], should_stop: impl Fn() -> bool) -> io::Result<BatchStats> {
         let mut child =
-            self.batch(&[words, &["--json"]].concat()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
+            self.batch_command(&[args, &["--json"]].concat()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
         let pid = Pid::from_child(&child);
-        let memory = memory::watch(&child);
-        let completed = thread::scope(|scope| {
-            let ended = scope.spawn(move || Self::ended(&mut child));
-            while !ended.is_finished() {
-                if holds() {
+        let memory_watcher = memory::watch_peak(&child);
+        let completed_tasks = thread::scope(|scope| {
+            let waiter = scope.spawn(move || Self::wait_for_completed_count(&mut child));
+            while !waiter.is_finished() {
+                if should_stop() {
                     kill_process(pid, Signal::TERM)?;
                     break;
                 }
-                thread::sleep(LOOK_SPAN);
+                thread::sleep(POLL_INTERVAL);
             }
-            ended.join().expect("it only waits")
+            waiter.join().expect("the waiter thread does not panic")
         })?;
-        Ok(Stopped { peak_bytes: memory.join().expect("it only reads")?, completed })
+        Ok(BatchStats {
+            peak_bytes: memory_watcher.join().expect("the memory watcher does not panic")?,
+            completed_tasks,
+        })
     }
 
-    /// Waits for the end of titan, and returns the number of tasks that are COMPLETED.
-    fn ended(child: &mut Child) -> io::Result<u64> {
-        let mut text = Vec::new();
-        child.stdout.take().expect("it is piped").read_to_end(&mut text)?;
+    /// Waits for `titan` to exit, and returns the number of completed tasks from its JSON summary.
+    fn wait_for_completed_count(child: &mut Child) -> io::Result<u64> {
+        let mut stdout = Vec::new();
+        child.stdout.take().expect("stdout is piped").read_to_end(&mut stdout)?;
         child.wait()?;
-        let summary: Value = serde_json::from_slice(&text).map_err(io::Error::other)?;
+        let summary: Value = serde_json::from_slice(&stdout).map_err(io::Error::other)?;
         Ok(summary["tasks"]["completed"].as_u64().unwrap_or(0))
     }
 
-    pub(crate) fn titan_file(&self) -> &Path {
-        &self.titan
+    pub(crate) fn titan_path(&self) -> &Path {
+        &self.titan_path
     }
 
-    /// Returns a titan command that keeps its batch in the runner's folder.
-    pub(crate) fn batch(&self, words: &[&str]) -> Command {
-        let mut command = Command::new(&self.titan);
-        let (name, rest) = words.split_first().expect("a titan is told what to do");
-        command.arg(name).arg("--batch-dir").arg(self.batches()).args(rest).env_remove("TITAN_CLUSTER");
-        command.current_dir(&self.folder).stdin(Stdio::null());
+    /// Builds a `titan` command that stores its batch in the temporary directory. `args` starts with the subcommand.
+    pub(crate) fn batch_command(&self, args: &[&str]) -> Command {
+        let mut command = Command::new(&self.titan_path);
+        let (subcommand, rest) = args.split_first().expect("the arguments include a subcommand");
+        command.arg(subcommand).arg("--batch-dir").arg(self.batches_dir()).args(rest).env_remove("TITAN_CLUSTER");
+        command.current_dir(&self.temp_dir).stdin(Stdio::null());
         command
     }
 
-    fn batches(&self) -> PathBuf {
-        self.folder.join("batches")
+    fn batches_dir(&self) -> PathBuf {
+        self.temp_dir.join("batches")
     }
 
-    /// Returns the journal of the only batch.
-    pub(crate) fn journal(&self) -> Option<PathBuf> {
-        let batches = fs::read_dir(self.batches()).ok()?.flatten();
+    /// Returns the path of the batch's journal, assuming that there is at most one batch.
+    pub(crate) fn journal_path(&self) -> Option<PathBuf> {
+        let batches = fs::read_dir(self.batches_dir()).ok()?.flatten();
         batches.map(|batch| batch.path().join("journal")).find(|journal| journal.exists())
     }
 
-    pub(crate) fn forget_batches(&self) -> io::Result<()> {
-        match fs::remove_dir_all(self.batches()) {
+    pub(crate) fn remove_batches(&self) -> io::Result<()> {
+        match fs::remove_dir_all(self.batches_dir()) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         }
     }
 
-    /// Runs a program to its end, and discards its output.
-    pub(crate) fn drain(&self, command: &mut Command) -> io::Result<Drained> {
-        let name = command.get_program().to_owned();
+    /// Runs `command` to completion, reading and discarding its stdout.
+    pub(crate) fn run_discarding_output(&self, command: &mut Command) -> io::Result<ProcessStats> {
+        let program = command.get_program().to_owned();
         let start = Instant::now();
         let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
-        let memory = memory::watch(&child);
-        let mut stdout = child.stdout.take().expect("it is piped");
+        let memory_watcher = memory::watch_peak(&child);
+        let mut stdout = child.stdout.take().expect("stdout is piped");
         let mut stderr = child.stderr.take();
-        // Stderr needs a thread of its own, since both streams may be long.
-        let listener = thread::spawn(move || {
-            let mut said = Vec::new();
-            stderr.as_mut().map(|stream| stream.read_to_end(&mut said));
-            said
+        // Read stderr on a separate thread, so that the child cannot block on either pipe.
+        let stderr_reader = thread::spawn(move || {
+            let mut buffer = Vec::new();
+            stderr.as_mut().map(|stream| stream.read_to_end(&mut buffer));
+            buffer
         });
-        let mut buffer = vec![0; READ_BYTES];
-        let mut first = None;
+        let mut buffer = vec![0; READ_BUFFER_BYTES];
+        let mut first_byte_delay = None;
         while stdout.read(&mut buffer)? > 0 {
-            first.get_or_insert_with(|| start.elapsed());
+            first_byte_delay.get_or_insert_with(|| start.elapsed());
         }
         let status = child.wait()?;
         let seconds = start.elapsed().as_secs_f64();
-        let said = listener.join().expect("it only reads");
-        check(&name, status, &said)?;
-        let first = first.map_or(seconds, |first| first.as_secs_f64());
-        Ok(Drained { first, seconds, peak_bytes: memory.join().expect("it only reads")? })
+        let stderr_bytes = stderr_reader.join().expect("the stderr reader does not panic");
+        check_status(&program, status, &stderr_bytes)?;
+        let delay = first_byte_delay.map_or(seconds, |delay| delay.as_secs_f64());
+        Ok(ProcessStats {
+            first_byte_seconds: delay,
+            seconds,
+            peak_bytes: memory_watcher.join().expect("the memory watcher does not panic")?,
+        })
     }
 
-    fn run(&self, mut command: Command, stdin: &str) -> io::Result<Ran> {
-        let name = command.get_program().to_owned();
-        command.current_dir(&self.folder).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    fn run(&self, mut command: Command, stdin: &str) -> io::Result<TimedOutput> {
+        let program = command.get_program().to_owned();
+        command.current_dir(&self.temp_dir).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let start = Instant::now();
-        let mut child = command.spawn().map_err(|error| named(&name, &error))?;
-        let mut input = child.stdin.take().expect("it is piped");
-        let text = stdin.to_owned();
-        // Writing needs a thread of its own: the text may be longer than a pipe takes before the program reads something.
-        let writer = std::thread::spawn(move || drop(input.write_all(text.as_bytes())));
+        let mut child = command.spawn().map_err(|error| with_program_name(&program, &error))?;
+        let mut stdin_pipe = child.stdin.take().expect("stdin is piped");
+        let input_text = stdin.to_owned();
+        // Write stdin on a separate thread, because the input may exceed the pipe's capacity.
+        let writer = std::thread::spawn(move || drop(stdin_pipe.write_all(input_text.as_bytes())));
         let output = child.wait_with_output()?;
         let seconds = start.elapsed().as_secs_f64();
         let _ = writer.join();
-        check(&name, output.status, &output.stderr)?;
-        Ok(Ran { seconds, stdout: output.stdout })
+        check_status(&program, output.status, &output.stderr)?;
+        Ok(TimedOutput { seconds, stdout: output.stdout })
     }
 }
 
-impl Drop for Runner {
+impl Drop for CommandRunner {
     fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.folder);
+        let _ = fs::remove_dir_all(&self.temp_dir);
     }
 }
 
-/// Checks whether a program ended well. Otherwise the last line that it printed says why.
-fn check(program: &OsStr, status: ExitStatus, said: &[u8]) -> io::Result<()> {
+/// Converts an unsuccessful exit status into an error that includes the last line of stderr.
+fn check_status(program: &OsStr, status: ExitStatus, stderr: &[u8]) -> io::Result<()> {
     if status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(said);
-    let last = said.lines().last().unwrap_or("no error output");
-    Err(named(program, &io::Error::other(format!("{status}: {last}"))))
+    let stderr = String::from_utf8_lossy(stderr);
+    let last_line = stderr.lines().last().unwrap_or("no error output");
+    Err(with_program_name(program, &io::Error::other(format!("{status}: {last_line}"))))
 }
 
-fn named(program: &OsStr, error: &io::Error) -> io::Error {
+fn with_program_name(program: &OsStr, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", program.to_string_lossy()))
 }

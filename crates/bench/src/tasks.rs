@@ -1,38 +1,41 @@
-//! Measures processes per second: `true N` with captured output and a journal, against a loop that only starts as many at once and reads
-//! their two pipes. `true` is given an argument because it does less without one.
+//! Benchmarks task throughput.
+//!
+//! Titan runs `true N` with captured output and a journal. The main baseline is a bare loop that spawns the same
+//! command with the same concurrency, and reads its stdout and stderr. Every variant passes an argument, because `true`
+//! does less work without one.
 
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Instant;
 use std::{fs, io, thread};
 
-use titan_launch::child::is_program;
+use titan_launch::child::program_exists;
 
 use crate::Bench;
-use crate::figure::{Subject, Target};
 use crate::hyperqueue::{self, HyperQueue};
-use crate::runner::Runner;
+use crate::metric::{MetricSpec, Threshold};
+use crate::runner::CommandRunner;
 
-/// Tasks of a run.
-const TASKS: u32 = 3000;
+/// Number of command tasks per run.
+const TASK_COUNT: u32 = 3000;
 
-/// Tasks of a run with a slower program.
-const FEW_TASKS: u32 = 300;
+/// Number of tasks per run for tools that are much slower than Titan.
+const SLOW_PEER_TASK_COUNT: u32 = 300;
 
-/// Other programs that run many processes: name, words, number of tasks, and how many times as fast titan has to be at least.
+/// The tools to compare with, as `(name, command, task count, minimum speedup of Titan)`.
 const PEERS: &[(&str, &[&str], u32, f64)] = &[
-    ("xargs -P", &["xargs", "-P", SLOTS, "-n", "1", "true"], TASKS, 1.1),
-    ("GNU parallel", &["parallel", "-j", SLOTS, "true"], FEW_TASKS, 5.0),
+    ("xargs -P", &["xargs", "-P", SLOTS_PLACEHOLDER, "-n", "1", "true"], TASK_COUNT, 1.1),
+    ("GNU parallel", &["parallel", "-j", SLOTS_PLACEHOLDER, "true"], SLOW_PEER_TASK_COUNT, 5.0),
 ];
 
-/// Tasks of Slurm job array, which takes half a second for each.
-const SLURM_TASKS: u32 = 20;
+/// Number of tasks in the Slurm job array. It is small because each task takes half a second.
+const SLURM_TASK_COUNT: u32 = 20;
 
-/// Tasks of a run whose kernel does nothing.
-const NOOPS: u32 = 200_000;
+/// Number of no-op kernel tasks per run.
+const NOOP_TASK_COUNT: u32 = 200_000;
 
 /// Python program that prints how many empty tasks Dask runs per second.
-const DASK: &str = "
+const DASK_SCRIPT: &str = "
 import time
 from distributed import Client
 if __name__ == '__main__':
@@ -44,43 +47,46 @@ if __name__ == '__main__':
     print(5000 / (time.time() - start))
 ";
 
-const SLOTS: &str = "{slots}";
+/// Replaced with the number of cores in the commands of [`PEERS`].
+const SLOTS_PLACEHOLDER: &str = "{slots}";
 
-/// Name of the baseline that [`bare`] measures.
-const SPAWN_LOOP: &str = "bare spawn loop";
+/// Name of the baseline that [`spawn_loop_rate`] measures.
+const SPAWN_LOOP_BASELINE: &str = "bare spawn loop";
 
 pub(crate) fn measure(bench: &mut Bench) -> io::Result<()> {
-    against(bench, SPAWN_LOOP, Target::AtLeast(0.85, 0.92), |_| bare(TASKS))?;
-    for &(name, words, tasks, multiple) in PEERS {
-        if bench.options.peers && is_program(words[0]) {
-            let slots = Bench::cores().to_string();
-            let words: Vec<&str> = words.iter().map(|&word| if word == SLOTS { &slots } else { word }).collect();
-            against(bench, name, Target::AtLeast(multiple, multiple), |runner| {
-                Ok(f64::from(tasks) / runner.program(&words, &numbers(tasks))?.seconds)
+    measure_command_throughput(bench, SPAWN_LOOP_BASELINE, Threshold::AtLeast(0.85, 0.92), |_| {
+        spawn_loop_rate(TASK_COUNT)
+    })?;
+    for &(name, args, task_count, min_speedup) in PEERS {
+        if bench.options.include_peers && program_exists(args[0]) {
+            let slots = Bench::core_count().to_string();
+            let args: Vec<&str> = args.iter().map(|&arg| if arg == SLOTS_PLACEHOLDER { &slots } else { arg }).collect();
+            measure_command_throughput(bench, name, Threshold::AtLeast(min_speedup, min_speedup), |runner| {
+                Ok(f64::from(task_count) / runner.run_program(&args, &number_lines(task_count))?.seconds)
             })?;
         }
     }
-    if bench.options.peers && hyperqueue::is_installed() {
-        against(bench, "HyperQueue", Target::AtLeast(2.0, 2.0), |runner| {
-            let ran = HyperQueue::start(runner)?.submit(&["--wait"], TASKS, &["true", "1"])?;
-            Ok(f64::from(TASKS) / ran.seconds)
+    if bench.options.include_peers && hyperqueue::is_installed() {
+        measure_command_throughput(bench, "HyperQueue", Threshold::AtLeast(2.0, 2.0), |runner| {
+            let output = HyperQueue::start(runner)?.submit_array(&["--wait"], TASK_COUNT, &["true", "1"])?;
+            Ok(f64::from(TASK_COUNT) / output.seconds)
         })?;
     }
-    // `sinfo` fails where no controller answers.
-    if bench.options.peers && is_program("sbatch") && bench.runner.program(&["sinfo"], "").is_ok() {
-        against(bench, "Slurm job array", Target::Told, |runner| {
-            let array = format!("1-{SLURM_TASKS}");
+    // `sinfo` fails if no Slurm controller is reachable.
+    if bench.options.include_peers && program_exists("sbatch") && bench.runner.run_program(&["sinfo"], "").is_ok() {
+        measure_command_throughput(bench, "Slurm job array", Threshold::Informational, |runner| {
+            let array = format!("1-{SLURM_TASK_COUNT}");
             let script = "true $SLURM_ARRAY_TASK_ID";
-            let words = ["sbatch", "--wait", "--array", &array, "--output", "slurm-%a.out", "--wrap", script];
-            Ok(f64::from(SLURM_TASKS) / runner.program(&words, "")?.seconds)
+            let args = ["sbatch", "--wait", "--array", &array, "--output", "slurm-%a.out", "--wrap", script];
+            Ok(f64::from(SLURM_TASK_COUNT) / runner.run_program(&args, "")?.seconds)
         })?;
     }
-    noops(bench, SPAWN_LOOP, Target::Told, |_| bare(TASKS))?;
-    if bench.options.peers && bench.runner.program(&["python3", "-c", "import distributed"], "").is_ok() {
-        let script = bench.runner.folder().join("noops.py");
-        fs::write(&script, DASK)?;
-        noops(bench, "Dask", Target::AtLeast(100.0, 150.0), |runner| {
-            let stdout = runner.program(&["python3", &script.to_string_lossy()], "")?.stdout;
+    measure_noop_throughput(bench, SPAWN_LOOP_BASELINE, Threshold::Informational, |_| spawn_loop_rate(TASK_COUNT))?;
+    if bench.options.include_peers && bench.runner.run_program(&["python3", "-c", "import distributed"], "").is_ok() {
+        let script = bench.runner.temp_dir().join("noops.py");
+        fs::write(&script, DASK_SCRIPT)?;
+        measure_noop_throughput(bench, "Dask", Threshold::AtLeast(100.0, 150.0), |runner| {
+            let stdout = runner.run_program(&["python3", &script.to_string_lossy()], "")?.stdout;
             let rate = String::from_utf8_lossy(&stdout).lines().last().and_then(|line| line.trim().parse().ok());
             rate.ok_or_else(|| io::Error::other("the Dask benchmark did not print a rate"))
         })?;
@@ -88,39 +94,39 @@ pub(crate) fn measure(bench: &mut Bench) -> io::Result<()> {
     Ok(())
 }
 
-/// Measures kernel tasks that do nothing, against the rate of another program.
-fn noops(
+/// Measures the throughput of no-op kernel tasks against a baseline rate.
+fn measure_noop_throughput(
     bench: &mut Bench,
-    bound: &str,
-    target: Target,
-    their_rate: impl Fn(&Runner) -> io::Result<f64>,
+    baseline: &str,
+    threshold: Threshold,
+    measure_baseline_rate: impl Fn(&CommandRunner) -> io::Result<f64>,
 ) -> io::Result<()> {
-    bench.add(Subject::new("no-op kernel tasks, journaled", "/s", bound, target), |runner| {
-        let theirs = their_rate(runner)?;
-        let (ran, _) = runner.summary(&["run", "noop", "--tasks", &NOOPS.to_string()])?;
-        Ok((f64::from(NOOPS) / ran.seconds, theirs))
+    bench.measure(MetricSpec::new("no-op kernel tasks, journaled", "/s", baseline, threshold), |runner| {
+        let baseline_rate = measure_baseline_rate(runner)?;
+        let (output, _) = runner.run_local_batch(&["run", "noop", "--tasks", &NOOP_TASK_COUNT.to_string()])?;
+        Ok((f64::from(NOOP_TASK_COUNT) / output.seconds, baseline_rate))
     })
 }
 
-/// Measures processes, from the start of titan to its end, against the rate of another program.
-fn against(
+/// Measures the throughput of command tasks, including Titan's startup and shutdown, against a baseline rate.
+fn measure_command_throughput(
     bench: &mut Bench,
-    bound: &str,
-    target: Target,
-    their_rate: impl Fn(&Runner) -> io::Result<f64>,
+    baseline: &str,
+    threshold: Threshold,
+    measure_baseline_rate: impl Fn(&CommandRunner) -> io::Result<f64>,
 ) -> io::Result<()> {
-    bench.add(Subject::new("commands, journaled, output captured", "/s", bound, target), |runner| {
-        let theirs = their_rate(runner)?;
-        Ok((f64::from(TASKS) / runner.map(&["true"], &numbers(TASKS))?.seconds, theirs))
+    bench.measure(MetricSpec::new("commands, journaled, output captured", "/s", baseline, threshold), |runner| {
+        let baseline_rate = measure_baseline_rate(runner)?;
+        Ok((f64::from(TASK_COUNT) / runner.run_local_map(&["true"], &number_lines(TASK_COUNT))?.seconds, baseline_rate))
     })
 }
 
-/// Runs `tasks` processes, one at a time on each core, and returns how many ran per second.
-fn bare(tasks: u32) -> io::Result<f64> {
-    let begun = AtomicU32::new(0);
+/// Runs `task_count` processes, one at a time on each core, and returns the number of processes per second.
+fn spawn_loop_rate(task_count: u32) -> io::Result<f64> {
+    let started_count = AtomicU32::new(0);
     let start = Instant::now();
-    let work = || -> io::Result<()> {
-        while begun.fetch_add(1, Ordering::Relaxed) < tasks {
+    let spawn_loop = || -> io::Result<()> {
+        while started_count.fetch_add(1, Ordering::Relaxed) < task_count {
             Command::new("true")
                 .arg("1")
                 .stdin(Stdio::null())
@@ -131,12 +137,12 @@ fn bare(tasks: u32) -> io::Result<f64> {
         Ok(())
     };
     thread::scope(|scope| {
-        let threads: Vec<_> = (0..Bench::cores()).map(|_| scope.spawn(work)).collect();
-        threads.into_iter().try_for_each(|thread| thread.join().expect("it calls only the system"))
+        let threads: Vec<_> = (0..Bench::core_count()).map(|_| scope.spawn(spawn_loop)).collect();
+        threads.into_iter().try_for_each(|thread| thread.join().expect("the spawn loop does not panic"))
     })?;
-    Ok(f64::from(tasks) / start.elapsed().as_secs_f64())
+    Ok(f64::from(task_count) / start.elapsed().as_secs_f64())
 }
 
-fn numbers(tasks: u32) -> String {
-    (0..tasks).map(|number| format!("{number}\n")).collect()
+fn number_lines(task_count: u32) -> String {
+    (0..task_count).map(|number| format!("{number}\n")).collect()
 }

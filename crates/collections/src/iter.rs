@@ -2,7 +2,7 @@
 
 use std::mem;
 
-/// Iterates over entries in the order of their keys.
+/// An iterator over the entries of a map, in key order.
 pub struct Iter<'a, K, V> {
     /// The remaining entries are `front`, then the chunks of `middle`, then `back`.
     front: &'a [(K, V)],
@@ -50,7 +50,7 @@ impl<K, V> DoubleEndedIterator for Iter<'_, K, V> {
     }
 }
 
-/// Iterates over keys, or over the elements of a set, in order.
+/// An iterator over the keys of a map or the elements of a set, in ascending order.
 pub struct Keys<'a, K, V = ()>(pub(crate) Iter<'a, K, V>);
 
 impl<K, V> Clone for Keys<'_, K, V> {

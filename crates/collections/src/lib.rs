@@ -1,15 +1,15 @@
-//! An ordered map and set with the interface, iteration order and serialized form of `BTreeMap` and `BTreeSet`.
+//! An ordered map and set with the same API, iteration order and serialized form as `BTreeMap` and `BTreeSet`.
 //!
-//! Titan iterates in key order so that its decisions are deterministic, and has well over a hundred types of maps. The compiler
-//! generates a whole B-tree for each of them, which would be a fifth of Titan's code and build time. These collections are sorted
-//! vectors of bounded length, and need a fraction of that code.
+//! Titan iterates in key order to keep its decisions deterministic, and uses well over a hundred distinct map types.
+//! Monomorphizing a B-tree for each would account for a fifth of Titan's code size and build time. These collections
+//! store their entries in a list of small sorted vectors (chunks), which compiles to a fraction of that code.
 //!
-//! A lookup is two binary searches. An insertion or a removal moves at most one chunk's entries, and the list of chunks when a chunk
-//! is split or emptied. With a million entries, that list has about 20,000 elements.
+//! A lookup takes two binary searches. An insertion or removal shifts the entries of at most one chunk. If that chunk
+//! is split or becomes empty, the chunk list shifts too. A map with a million entries has about 20,000 chunks.
 //!
-//! The public API and the agent protocol use the standard types.
+//! Titan's public API and the agent protocol use the standard collections instead.
 //!
-//! [`sort()`], [`sort_by`] and [`sort_by_key`] save code in the same way.
+//! [`sort()`], [`sort_by`] and [`sort_by_key`] similarly avoid monomorphizing the standard library's sort.
 
 #![forbid(unsafe_code)]
 
@@ -22,6 +22,6 @@ mod sort;
 mod tests;
 
 pub use iter::{Iter, Keys};
-pub use map::{Entry, OccupiedEntry, SortedMap, VacantEntry};
+pub use map::{MapEntry, OccupiedEntry, SortedMap, VacantEntry};
 pub use set::SortedSet;
 pub use sort::{sort, sort_by, sort_by_key};

@@ -1,4 +1,4 @@
-//! The map: a sorted list of sorted chunks.
+//! An ordered map, stored as a list of sorted chunks.
 
 mod entry;
 
@@ -9,22 +9,22 @@ use std::ops::{Bound, Index, RangeBounds};
 use std::{fmt, mem, vec};
 
 use crate::iter::{Iter, Keys};
-pub use entry::{Entry, OccupiedEntry, VacantEntry};
+pub use entry::{MapEntry, OccupiedEntry, VacantEntry};
 
-/// Maximum number of entries in a chunk. Tests use a small one to reach the boundaries between chunks.
+/// Maximum number of entries in a chunk. Tests use a small value to exercise chunk boundaries.
 pub(crate) const MAX_CHUNK_ENTRIES: usize = if cfg!(test) { 4 } else { 64 };
 
-/// A map that iterates in the order of its keys.
+/// A map that iterates in key order.
 #[derive(Clone)]
 pub struct SortedMap<K, V> {
-    /// No chunk is empty, and the keys ascend within and across chunks.
+    /// Invariant: no chunk is empty, and keys ascend within and across chunks.
     pub(crate) chunks: Vec<Vec<(K, V)>>,
     len: usize,
 }
 
-/// The location of an entry, or of the gap before it. The offset may be the length of the chunk.
+/// The position of an entry, or an insertion point. In the latter case, `offset` may equal the chunk's length.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct Position {
+struct EntryPosition {
     chunk: usize,
     offset: usize,
 }
@@ -40,7 +40,7 @@ impl<K, V> SortedMap<K, V> {
         self.len
     }
 
-    /// Returns true if there is no entry.
+    /// Returns true if the map is empty.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
@@ -70,17 +70,17 @@ impl<K, V> SortedMap<K, V> {
         self.iter().map(|(_, value)| value)
     }
 
-    /// Iterates over the mutable values.
+    /// Iterates over mutable references to the values.
     pub fn values_mut(&mut self) -> impl DoubleEndedIterator<Item = &mut V> {
         self.chunks.iter_mut().flatten().map(|(_, value)| value)
     }
 
-    /// Turns the map into its keys.
+    /// Consumes the map and iterates over its keys.
     pub fn into_keys(self) -> impl DoubleEndedIterator<Item = K> {
         self.into_iter().map(|(key, _)| key)
     }
 
-    /// Turns the map into its values.
+    /// Consumes the map and iterates over its values.
     pub fn into_values(self) -> impl DoubleEndedIterator<Item = V> {
         self.into_iter().map(|(_, value)| value)
     }
@@ -95,51 +95,52 @@ impl<K, V> SortedMap<K, V> {
         self.iter().next_back()
     }
 
-    /// Returns the entry with the lowest key, to change or remove it.
+    /// Returns the entry with the lowest key, for in-place manipulation.
     pub fn first_entry(&mut self) -> Option<OccupiedEntry<'_, K, V>> {
-        if self.is_empty() { None } else { Some(OccupiedEntry { map: self, position: Position::default() }) }
+        if self.is_empty() { None } else { Some(OccupiedEntry { map: self, position: EntryPosition::default() }) }
     }
 
-    /// Removes the entry with the lowest key.
+    /// Removes and returns the entry with the lowest key.
     pub fn pop_first(&mut self) -> Option<(K, V)> {
-        if self.is_empty() { None } else { Some(self.remove_at(Position::default())) }
+        if self.is_empty() { None } else { Some(self.remove_at(EntryPosition::default())) }
     }
 
-    /// Removes the entries for which `keep` returns false.
-    pub fn retain(&mut self, mut keep: impl FnMut(&K, &mut V) -> bool) {
-        self.retain_dyn(&mut keep);
+    /// Removes the entries for which `predicate` returns false.
+    pub fn retain(&mut self, mut predicate: impl FnMut(&K, &mut V) -> bool) {
+        self.retain_dyn(&mut predicate);
     }
 
-    /// Compiled once per map type, not once per closure.
-    fn retain_dyn(&mut self, keep: &mut dyn FnMut(&K, &mut V) -> bool) {
+    /// Takes a trait object so that the body is compiled once per map type, not once per closure.
+    fn retain_dyn(&mut self, predicate: &mut dyn FnMut(&K, &mut V) -> bool) {
         for mut chunk in mem::take(self).chunks {
-            chunk.retain_mut(|(key, value)| keep(key, value));
+            chunk.retain_mut(|(key, value)| predicate(key, value));
             if !chunk.is_empty() {
-                shrink(&mut chunk);
+                shrink_if_sparse(&mut chunk);
                 self.len += chunk.len();
                 self.chunks.push(chunk);
             }
         }
     }
 
-    fn at(&self, Position { chunk, offset }: Position) -> &(K, V) {
+    fn entry_at(&self, EntryPosition { chunk, offset }: EntryPosition) -> &(K, V) {
         &self.chunks[chunk][offset]
     }
 
-    fn value_at_mut(&mut self, Position { chunk, offset }: Position) -> &mut V {
+    fn value_at_mut(&mut self, EntryPosition { chunk, offset }: EntryPosition) -> &mut V {
         &mut self.chunks[chunk][offset].1
     }
 
-    fn insert_at(&mut self, mut position: Position, key: K, value: V) -> &mut V {
+    fn insert_at(&mut self, mut position: EntryPosition, key: K, value: V) -> &mut V {
         if self.chunks.is_empty() {
             self.chunks.push(Vec::new());
         } else if self.chunks[position.chunk].len() == MAX_CHUNK_ENTRIES {
-            // Most keys arrive in ascending order. Splitting at the end then leaves the chunks full.
-            let split = if position.offset == MAX_CHUNK_ENTRIES { MAX_CHUNK_ENTRIES } else { MAX_CHUNK_ENTRIES / 2 };
-            let upper = self.chunks[position.chunk].split_off(split);
-            self.chunks.insert(position.chunk + 1, upper);
-            if position.offset >= split {
-                position = Position { chunk: position.chunk + 1, offset: position.offset - split };
+            // Keys are usually inserted in ascending order. When appending, start a new chunk and leave this one full.
+            let split_offset =
+                if position.offset == MAX_CHUNK_ENTRIES { MAX_CHUNK_ENTRIES } else { MAX_CHUNK_ENTRIES / 2 };
+            let upper_chunk = self.chunks[position.chunk].split_off(split_offset);
+            self.chunks.insert(position.chunk + 1, upper_chunk);
+            if position.offset >= split_offset {
+                position = EntryPosition { chunk: position.chunk + 1, offset: position.offset - split_offset };
             }
         }
         self.chunks[position.chunk].insert(position.offset, (key, value));
@@ -147,13 +148,13 @@ impl<K, V> SortedMap<K, V> {
         self.value_at_mut(position)
     }
 
-    fn remove_at(&mut self, position: Position) -> (K, V) {
+    fn remove_at(&mut self, position: EntryPosition) -> (K, V) {
         let chunk = &mut self.chunks[position.chunk];
         let entry = chunk.remove(position.offset);
         if chunk.is_empty() {
             self.chunks.remove(position.chunk);
         } else {
-            shrink(chunk);
+            shrink_if_sparse(chunk);
         }
         self.len -= 1;
         entry
@@ -161,15 +162,15 @@ impl<K, V> SortedMap<K, V> {
 }
 
 impl<K: Ord, V> SortedMap<K, V> {
-    /// Returns the value of a key.
+    /// Returns a reference to the value for `key`.
     pub fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&V>
     where
         K: Borrow<Q>,
     {
-        Some(&self.at(self.search(key).ok()?).1)
+        Some(&self.entry_at(self.search(key).ok()?).1)
     }
 
-    /// Returns the mutable value of a key.
+    /// Returns a mutable reference to the value for `key`.
     pub fn get_mut<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<&mut V>
     where
         K: Borrow<Q>,
@@ -178,7 +179,7 @@ impl<K: Ord, V> SortedMap<K, V> {
         Some(self.value_at_mut(position))
     }
 
-    /// Returns true if the key has a value.
+    /// Returns true if the map contains `key`.
     pub fn contains_key<Q: Ord + ?Sized>(&self, key: &Q) -> bool
     where
         K: Borrow<Q>,
@@ -186,7 +187,7 @@ impl<K: Ord, V> SortedMap<K, V> {
         self.search(key).is_ok()
     }
 
-    /// Sets the value of a key, and returns the previous one.
+    /// Inserts a key-value pair, and returns the key's previous value, if any.
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
         match self.search(&key) {
             Ok(position) => Some(mem::replace(self.value_at_mut(position), value)),
@@ -206,17 +207,17 @@ impl<K: Ord, V> SortedMap<K, V> {
         Some(self.remove_at(position).1)
     }
 
-    /// Returns the entry of a key, whether or not it has a value.
-    pub fn entry(&mut self, key: K) -> Entry<'_, K, V> {
+    /// Returns the entry for `key`, for in-place manipulation.
+    pub fn entry(&mut self, key: K) -> MapEntry<'_, K, V> {
         match self.search(&key) {
-            Ok(position) => Entry::Occupied(OccupiedEntry { map: self, position }),
-            Err(position) => Entry::Vacant(VacantEntry { map: self, position, key }),
+            Ok(position) => MapEntry::Occupied(OccupiedEntry { map: self, position }),
+            Err(position) => MapEntry::Vacant(VacantEntry { map: self, position, key }),
         }
     }
 
-    /// Iterates over the entries whose keys are in a range. There are none if the range is reversed.
+    /// Iterates over the entries whose keys are in `range`. A reversed range is treated as empty.
     pub fn range(&self, range: impl RangeBounds<K>) -> Iter<'_, K, V> {
-        let (start, end) = self.positions(range.start_bound(), range.end_bound());
+        let (start, end) = self.resolve_bounds(range.start_bound(), range.end_bound());
         if start >= end {
             Iter::new(&[], &[], &[])
         } else if start.chunk == end.chunk {
@@ -228,22 +229,22 @@ impl<K: Ord, V> SortedMap<K, V> {
         }
     }
 
-    /// Removes and returns the entries of a range for which `is_extracted` returns true.
+    /// Removes and returns the entries in `range` for which `predicate` returns true.
     pub fn extract(
         &mut self,
         range: impl RangeBounds<K>,
-        mut is_extracted: impl FnMut(&K, &mut V) -> bool,
+        mut predicate: impl FnMut(&K, &mut V) -> bool,
     ) -> Vec<(K, V)> {
-        let (start, end) = self.positions(range.start_bound(), range.end_bound());
-        self.extract_between(start, end, &mut is_extracted)
+        let (start, end) = self.resolve_bounds(range.start_bound(), range.end_bound());
+        self.extract_between(start, end, &mut predicate)
     }
 
-    /// Compiled once per map type, not once per closure.
+    /// Takes a trait object so that the body is compiled once per map type, not once per closure.
     fn extract_between(
         &mut self,
-        start: Position,
-        end: Position,
-        is_extracted: &mut dyn FnMut(&K, &mut V) -> bool,
+        start: EntryPosition,
+        end: EntryPosition,
+        predicate: &mut dyn FnMut(&K, &mut V) -> bool,
     ) -> Vec<(K, V)> {
         let mut extracted = Vec::new();
         if start >= end {
@@ -251,60 +252,67 @@ impl<K: Ord, V> SortedMap<K, V> {
         }
         for index in start.chunk..=end.chunk {
             let chunk = &mut self.chunks[index];
-            let from = if index == start.chunk { start.offset } else { 0 };
-            let to = if index == end.chunk { end.offset } else { chunk.len() };
-            extracted.extend(chunk.extract_if(from..to, |(key, value)| is_extracted(key, value)));
-            shrink(chunk);
+            let start_offset = if index == start.chunk { start.offset } else { 0 };
+            let end_offset = if index == end.chunk { end.offset } else { chunk.len() };
+            extracted.extend(chunk.extract_if(start_offset..end_offset, |(key, value)| predicate(key, value)));
+            shrink_if_sparse(chunk);
         }
         self.chunks.extract_if(start.chunk..=end.chunk, |chunk| chunk.is_empty()).for_each(drop);
         self.len -= extracted.len();
         extracted
     }
 
-    fn positions(&self, start: Bound<&K>, end: Bound<&K>) -> (Position, Position) {
-        let before = |key: &K| self.search(key).unwrap_or_else(|gap| gap);
-        let after = |key: &K| self.search(key).map_or_else(|gap| gap, |it| Position { offset: it.offset + 1, ..it });
+    fn resolve_bounds(&self, start: Bound<&K>, end: Bound<&K>) -> (EntryPosition, EntryPosition) {
+        let position_before = |key: &K| self.search(key).unwrap_or_else(|vacant| vacant);
+        let position_after = |key: &K| {
+            self.search(key)
+                .map_or_else(|vacant| vacant, |occupied| EntryPosition { offset: occupied.offset + 1, ..occupied })
+        };
         let start = match start {
-            Bound::Included(key) => before(key),
-            Bound::Excluded(key) => after(key),
-            Bound::Unbounded => Position::default(),
+            Bound::Included(key) => position_before(key),
+            Bound::Excluded(key) => position_after(key),
+            Bound::Unbounded => EntryPosition::default(),
         };
         let end = match end {
-            Bound::Included(key) => after(key),
-            Bound::Excluded(key) => before(key),
-            Bound::Unbounded => {
-                Position { chunk: self.chunks.len().saturating_sub(1), offset: self.chunks.last().map_or(0, Vec::len) }
-            }
+            Bound::Included(key) => position_after(key),
+            Bound::Excluded(key) => position_before(key),
+            Bound::Unbounded => EntryPosition {
+                chunk: self.chunks.len().saturating_sub(1),
+                offset: self.chunks.last().map_or(0, Vec::len),
+            },
         };
         (start, end)
     }
 
-    /// Returns the position of a key, or as the error the position at which to insert it.
-    fn search<Q: Ord + ?Sized>(&self, key: &Q) -> Result<Position, Position>
+    /// Returns `Ok` with the position of `key`, or `Err` with the position at which to insert it.
+    fn search<Q: Ord + ?Sized>(&self, key: &Q) -> Result<EntryPosition, EntryPosition>
     where
         K: Borrow<Q>,
     {
-        let Some((last, earlier)) = self.chunks.split_last() else { return Err(Position::default()) };
-        // Most maps are used like queues: new keys are the highest, and the lowest is the next to be needed.
-        match self.at(Position::default()).0.borrow().cmp(key) {
-            Ordering::Equal => return Ok(Position::default()),
-            Ordering::Greater => return Err(Position::default()),
-            Ordering::Less if last[last.len() - 1].0.borrow() < key => {
-                return Err(Position { chunk: earlier.len(), offset: last.len() });
+        let Some((last_chunk, preceding_chunks)) = self.chunks.split_last() else {
+            return Err(EntryPosition::default());
+        };
+        // Most maps are used as queues, which insert the highest key and look up the lowest. Check both ends first.
+        match self.entry_at(EntryPosition::default()).0.borrow().cmp(key) {
+            Ordering::Equal => return Ok(EntryPosition::default()),
+            Ordering::Greater => return Err(EntryPosition::default()),
+            Ordering::Less if last_chunk[last_chunk.len() - 1].0.borrow() < key => {
+                return Err(EntryPosition { chunk: preceding_chunks.len(), offset: last_chunk.len() });
             }
             Ordering::Less => {}
         }
-        // The first chunk whose last key is not lower, or else the last chunk.
-        let chunk = earlier.partition_point(|entries| entries[entries.len() - 1].0.borrow() < key);
+        // Find the first chunk whose last key is at least `key`, defaulting to the last chunk.
+        let chunk = preceding_chunks.partition_point(|entries| entries[entries.len() - 1].0.borrow() < key);
         match self.chunks[chunk].binary_search_by(|(other, _)| other.borrow().cmp(key)) {
-            Ok(offset) => Ok(Position { chunk, offset }),
-            Err(offset) => Err(Position { chunk, offset }),
+            Ok(offset) => Ok(EntryPosition { chunk, offset }),
+            Err(offset) => Err(EntryPosition { chunk, offset }),
         }
     }
 }
 
-/// Keeps a chunk's memory in proportion to its entries, since chunks are never merged.
-fn shrink<T>(chunk: &mut Vec<T>) {
+/// Releases the excess capacity of a mostly empty chunk. Chunks are never merged, so removals would otherwise waste
+/// memory.
+fn shrink_if_sparse<T>(chunk: &mut Vec<T>) {
     if chunk.capacity() > 8 * chunk.len() {
         chunk.shrink_to(2 * chunk.len());
     }

@@ -1,4 +1,5 @@
-//! Serializes the map as a map and the set as a sequence. Both state their length first, which binary formats need.
+//! Serde support. A map is serialized as a map and a set as a sequence, both with the length hint that binary formats
+//! require.
 
 use std::fmt;
 use std::marker::PhantomData;

@@ -1,4 +1,4 @@
-//! The set: a map without values.
+//! An ordered set, implemented as a map with `()` values.
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -8,7 +8,7 @@ use std::ops::RangeBounds;
 use crate::iter::Keys;
 use crate::map::SortedMap;
 
-/// A set that iterates in the order of its elements.
+/// A set that iterates in ascending order.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SortedSet<T>(SortedMap<T, ()>);
 
@@ -23,7 +23,7 @@ impl<T> SortedSet<T> {
         self.0.len()
     }
 
-    /// Returns true if there is no element.
+    /// Returns true if the set is empty.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -48,14 +48,14 @@ impl<T> SortedSet<T> {
         self.iter().next_back()
     }
 
-    /// Removes the lowest element.
+    /// Removes and returns the lowest element.
     pub fn pop_first(&mut self) -> Option<T> {
         Some(self.0.pop_first()?.0)
     }
 
-    /// Removes the elements for which `keep` returns false.
-    pub fn retain(&mut self, mut keep: impl FnMut(&T) -> bool) {
-        self.0.retain(|element, ()| keep(element));
+    /// Removes the elements for which `predicate` returns false.
+    pub fn retain(&mut self, mut predicate: impl FnMut(&T) -> bool) {
+        self.0.retain(|element, ()| predicate(element));
     }
 }
 
@@ -68,7 +68,7 @@ impl<T: Ord> SortedSet<T> {
         self.0.contains_key(element)
     }
 
-    /// Adds an element. Returns true if it is new.
+    /// Adds an element. Returns true if it was not already present.
     pub fn insert(&mut self, element: T) -> bool {
         self.0.insert(element, ()).is_none()
     }
@@ -81,12 +81,12 @@ impl<T: Ord> SortedSet<T> {
         self.0.remove(element).is_some()
     }
 
-    /// Iterates over the elements in a range. There are none if the range is reversed.
+    /// Iterates over the elements in `range`. A reversed range is treated as empty.
     pub fn range(&self, range: impl RangeBounds<T>) -> Keys<'_, T> {
         Keys(self.0.range(range))
     }
 
-    /// Iterates over the elements that are not in the other set.
+    /// Iterates over the elements that are not in `other`.
     pub fn difference<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a T> {
         self.iter().filter(|element| !other.contains(element))
     }

@@ -1,6 +1,8 @@
-//! Stable sorts that share one instance of the standard library's, which compiles to 12 KB for each type and comparison.
+//! Stable sorts that compile to little code.
 //!
-//! They are somewhat slower, so hot paths use the methods of slices.
+//! The standard library's sort adds 12 KB of code for each element type and comparator. These functions share a single
+//! instantiation by sorting indices through a trait object. That is somewhat slower, so hot paths should use the slice
+//! methods instead.
 
 use std::cmp::Ordering;
 
@@ -49,7 +51,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_order_is_that_of_the_standard_stable_sort(keys in proptest::collection::vec(0..8_u8, 0..60)) {
+        fn order_matches_std_stable_sort(keys in proptest::collection::vec(0..8_u8, 0..60)) {
             let mut expected: Vec<(usize, u8)> = keys.into_iter().enumerate().collect();
             let mut by_key = expected.clone();
             let mut by_comparison = expected.clone();

@@ -1,4 +1,4 @@
-//! Compares the collections with `BTreeMap` and `BTreeSet`, under random operations.
+//! Property tests that compare the collections with `BTreeMap` and `BTreeSet`.
 
 use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::ops::{Bound, RangeBounds};
@@ -7,88 +7,91 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use crate::map::MAX_CHUNK_ENTRIES;
-use crate::{Entry, SortedMap, SortedSet};
+use crate::{MapEntry, SortedMap, SortedSet};
 
-type Range = (Bound<u8>, Bound<u8>);
+type KeyRange = (Bound<u8>, Bound<u8>);
 
 #[derive(Debug, Clone)]
-enum Operation {
+enum MapOperation {
     Insert(u8, u32),
     Remove(u8),
     Increment(u8),
-    /// Removes the key through its entry, or inserts it if it is missing.
+    /// Uses the entry API to remove the key if present, and to insert it otherwise.
     Toggle(u8),
     PopFirst,
     RetainNonMultiples(u32),
-    ExtractMultiples(Range, u32),
+    ExtractMultiples(KeyRange, u32),
 }
 
 fn key() -> impl Strategy<Value = u8> {
     0..48_u8
 }
 
-fn range() -> impl Strategy<Value = Range> {
+fn range() -> impl Strategy<Value = KeyRange> {
     let bound =
         || prop_oneof![Just(Bound::Unbounded), key().prop_map(Bound::Included), key().prop_map(Bound::Excluded)];
     (bound(), bound())
 }
 
-fn operation() -> impl Strategy<Value = Operation> {
+fn operation() -> impl Strategy<Value = MapOperation> {
     prop_oneof![
-        12 => (key(), 0..1000_u32).prop_map(|(key, value)| Operation::Insert(key, value)),
-        4 => key().prop_map(Operation::Remove),
-        4 => key().prop_map(Operation::Increment),
-        4 => key().prop_map(Operation::Toggle),
-        2 => Just(Operation::PopFirst),
-        1 => (2..6_u32).prop_map(Operation::RetainNonMultiples),
-        1 => (range(), 1..4_u32).prop_map(|(range, factor)| Operation::ExtractMultiples(range, factor)),
+        12 => (key(), 0..1000_u32).prop_map(|(key, value)| MapOperation::Insert(key, value)),
+        4 => key().prop_map(MapOperation::Remove),
+        4 => key().prop_map(MapOperation::Increment),
+        4 => key().prop_map(MapOperation::Toggle),
+        2 => Just(MapOperation::PopFirst),
+        1 => (2..6_u32).prop_map(MapOperation::RetainNonMultiples),
+        1 => (range(), 1..4_u32).prop_map(|(range, divisor)| MapOperation::ExtractMultiples(range, divisor)),
     ]
 }
 
-fn apply(operation: &Operation, map: &mut SortedMap<u8, u32>, oracle: &mut BTreeMap<u8, u32>) {
+fn apply(operation: &MapOperation, map: &mut SortedMap<u8, u32>, oracle: &mut BTreeMap<u8, u32>) {
     match *operation {
-        Operation::Insert(key, value) => assert_eq!(map.insert(key, value), oracle.insert(key, value)),
-        Operation::Remove(key) => assert_eq!(map.remove(&key), oracle.remove(&key)),
-        Operation::Increment(key) => {
+        MapOperation::Insert(key, value) => assert_eq!(map.insert(key, value), oracle.insert(key, value)),
+        MapOperation::Remove(key) => assert_eq!(map.remove(&key), oracle.remove(&key)),
+        MapOperation::Increment(key) => {
             *map.entry(key).or_default() += 1;
             *oracle.entry(key).or_default() += 1;
         }
-        Operation::Toggle(key) => match (map.entry(key), oracle.entry(key)) {
-            (Entry::Occupied(entry), btree_map::Entry::Occupied(expected)) => {
+        MapOperation::Toggle(key) => match (map.entry(key), oracle.entry(key)) {
+            (MapEntry::Occupied(entry), btree_map::Entry::Occupied(expected)) => {
                 assert_eq!((entry.key(), entry.get()), (expected.key(), expected.get()));
                 assert_eq!(entry.remove(), expected.remove());
             }
-            (Entry::Vacant(entry), btree_map::Entry::Vacant(expected)) => {
+            (MapEntry::Vacant(entry), btree_map::Entry::Vacant(expected)) => {
                 assert_eq!(entry.insert(7), expected.insert(7));
             }
             _ => panic!("only one of the maps has the key {key}"),
         },
-        Operation::PopFirst => assert_eq!(map.pop_first(), oracle.pop_first()),
-        Operation::RetainNonMultiples(factor) => {
-            map.retain(|_, value| *value % factor != 0);
-            oracle.retain(|_, value| *value % factor != 0);
+        MapOperation::PopFirst => assert_eq!(map.pop_first(), oracle.pop_first()),
+        MapOperation::RetainNonMultiples(divisor) => {
+            map.retain(|_, value| *value % divisor != 0);
+            oracle.retain(|_, value| *value % divisor != 0);
         }
-        Operation::ExtractMultiples(range, factor) => {
-            let expected = oracle.extract_if(.., |key, value| range.contains(key) && *value % factor == 0);
-            assert_eq!(map.extract(range, |_, value| *value % factor == 0), expected.collect::<Vec<_>>());
+        MapOperation::ExtractMultiples(range, divisor) => {
+            let expected = oracle.extract_if(.., |key, value| range.contains(key) && *value % divisor == 0);
+            assert_eq!(map.extract(range, |_, value| *value % divisor == 0), expected.collect::<Vec<_>>());
         }
     }
 }
 
 proptest! {
     #[test]
-    fn a_map_behaves_like_a_btree_map(steps in vec((operation(), key(), range(), any::<u64>()), 0..120)) {
-        let (mut map, mut oracle) = (SortedMap::new(), BTreeMap::new());
-        for (operation, key, range, directions) in steps {
+    fn map_matches_btree_map(steps in vec((operation(), key(), range(), any::<u64>()), 0..120)) {
+        let mut map = SortedMap::new();
+        let mut oracle = BTreeMap::new();
+        for (operation, key, range, direction_bits) in steps {
             apply(&operation, &mut map, &mut oracle);
             prop_assert!(map.chunks.iter().all(|chunk| (1..=MAX_CHUNK_ENTRIES).contains(&chunk.len())));
             prop_assert!(map.iter().eq(&oracle) && map.values_mut().rev().eq(oracle.values_mut().rev()));
             prop_assert_eq!((map.len(), map.get(&key)), (oracle.len(), oracle.get(&key)));
             prop_assert_eq!(map.last_key_value(), oracle.last_key_value());
 
-            let (mut entries, mut expected) = (map.range(range), oracle.iter().filter(|(key, _)| range.contains(*key)));
+            // Consume the range from both ends, in a random order.
+            let mut entries = map.range(range);
+            let mut expected = oracle.iter().filter(|(key, _)| range.contains(*key));
             for step in 0..=oracle.len() {
-                if directions >> step & 1 == 0 {
+                if direction_bits >> step & 1 == 0 {
                     prop_assert_eq!(entries.next(), expected.next());
                 } else {
                     prop_assert_eq!(entries.next_back(), expected.next_back());
@@ -100,14 +103,15 @@ proptest! {
     }
 
     #[test]
-    fn a_set_behaves_like_a_btree_set(elements in vec(key(), 0..60), removed in vec(key(), 0..30)) {
-        let (mut set, mut oracle) = (SortedSet::new(), BTreeSet::new());
+    fn set_matches_btree_set(elements in vec(key(), 0..60), keys_to_remove in vec(key(), 0..30)) {
+        let mut set = SortedSet::new();
+        let mut oracle = BTreeSet::new();
         for element in elements {
             prop_assert_eq!(set.insert(element), oracle.insert(element));
         }
-        let others: SortedSet<u8> = removed.iter().copied().collect();
-        prop_assert!(set.difference(&others).eq(oracle.difference(&removed.iter().copied().collect())));
-        for element in removed {
+        let other_set: SortedSet<u8> = keys_to_remove.iter().copied().collect();
+        prop_assert!(set.difference(&other_set).eq(oracle.difference(&keys_to_remove.iter().copied().collect())));
+        for element in keys_to_remove {
             prop_assert_eq!(set.remove(&element), oracle.remove(&element));
         }
         prop_assert_eq!((set.first(), set.last()), (oracle.first(), oracle.last()));
@@ -115,7 +119,7 @@ proptest! {
     }
 
     #[test]
-    fn the_serialized_forms_are_those_of_the_standard_types(entries in vec((key(), any::<u32>()), 0..40)) {
+    fn serialization_matches_std_collections(entries in vec((key(), any::<u32>()), 0..40)) {
         let map: SortedMap<u8, u32> = entries.iter().copied().collect();
         let set: SortedSet<u8> = map.keys().copied().collect();
         let oracle: BTreeMap<u8, u32> = entries.into_iter().collect();
@@ -126,7 +130,7 @@ proptest! {
 }
 
 #[test]
-fn chunks_are_at_least_half_full_after_insertions_in_any_direction() {
+fn sequential_insertions_leave_chunks_at_least_half_full() {
     let ascending: SortedMap<u32, ()> = (0..400).map(|key| (key, ())).collect();
     assert_eq!(ascending.chunks.len(), 400 / MAX_CHUNK_ENTRIES);
     let descending: SortedMap<u32, ()> = (0..4).chain((4..400).rev()).map(|key| (key, ())).collect();

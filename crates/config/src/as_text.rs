@@ -1,5 +1,6 @@
-//! Bytes as text, for values that are stored as JSON: a string where they are UTF-8, and base64 otherwise. A field uses this with
-//! `#[serde(with = "as_text")]`.
+//! Serde adapter for byte strings and paths that are stored as JSON. Use it with `#[serde(with = "as_text")]`.
+//!
+//! Valid UTF-8 is serialized as a string, and anything else as `{"base64": "…"}`. Binary formats store the raw bytes.
 
 use std::ffi::OsString;
 use std::fmt;
@@ -12,55 +13,55 @@ use serde::de::{DeserializeOwned, Error, MapAccess, Visitor};
 use serde::ser::SerializeMap;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Key of the object that stands for bytes that aren't UTF-8.
-const BASE64: &str = "base64";
+/// Key of the JSON object that holds non-UTF-8 bytes.
+const BASE64_KEY: &str = "base64";
 
-/// Writes a value that holds bytes.
+/// Serializes `value` in its text representation.
 pub fn serialize<T: AsText, S: Serializer>(value: &T, serializer: S) -> Result<S::Ok, S::Error> {
     value.to_text().serialize(serializer)
 }
 
-/// Reads a value that holds bytes.
+/// Deserializes a value from its text representation.
 pub fn deserialize<'de, T: AsText, D: Deserializer<'de>>(deserializer: D) -> Result<T, D::Error> {
-    T::Text::deserialize(deserializer).map(T::of_text)
+    T::Text::deserialize(deserializer).map(T::from_text)
 }
 
-/// A value that holds bytes, such as a path or a list of words.
+/// A type that contains byte strings, such as a path or a list of arguments.
 pub trait AsText {
-    /// The value, with [`Text`] in place of bytes.
+    /// The serializable form of this type, in which each byte string is replaced by [`TextBytes`].
     type Text: Serialize + DeserializeOwned;
 
-    /// Converts it for writing.
+    /// Converts the value to its serializable form.
     fn to_text(&self) -> Self::Text;
 
-    /// Converts it back.
-    fn of_text(text: Self::Text) -> Self;
+    /// Converts the serializable form back to a value.
+    fn from_text(text: Self::Text) -> Self;
 }
 
-/// Bytes that are written as text.
+/// A byte string that human-readable formats store as a string or as base64.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Text(pub Vec<u8>);
+pub struct TextBytes(pub Vec<u8>);
 
 impl AsText for Vec<u8> {
-    type Text = Text;
+    type Text = TextBytes;
 
-    fn to_text(&self) -> Text {
-        Text(self.clone())
+    fn to_text(&self) -> TextBytes {
+        TextBytes(self.clone())
     }
 
-    fn of_text(text: Text) -> Self {
+    fn from_text(text: TextBytes) -> Self {
         text.0
     }
 }
 
 impl AsText for PathBuf {
-    type Text = Text;
+    type Text = TextBytes;
 
-    fn to_text(&self) -> Text {
-        Text(self.as_os_str().as_bytes().to_vec())
+    fn to_text(&self) -> TextBytes {
+        TextBytes(self.as_os_str().as_bytes().to_vec())
     }
 
-    fn of_text(text: Text) -> Self {
+    fn from_text(text: TextBytes) -> Self {
         Self::from(OsString::from_vec(text.0))
     }
 }
@@ -72,8 +73,8 @@ impl<T: AsText> AsText for Vec<T> {
         self.iter().map(T::to_text).collect()
     }
 
-    fn of_text(text: Self::Text) -> Self {
-        text.into_iter().map(T::of_text).collect()
+    fn from_text(text: Self::Text) -> Self {
+        text.into_iter().map(T::from_text).collect()
     }
 }
 
@@ -84,12 +85,12 @@ impl<T: AsText> AsText for Option<T> {
         self.as_ref().map(T::to_text)
     }
 
-    fn of_text(text: Self::Text) -> Self {
-        text.map(T::of_text)
+    fn from_text(text: Self::Text) -> Self {
+        text.map(T::from_text)
     }
 }
 
-impl Serialize for Text {
+impl Serialize for TextBytes {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         if !serializer.is_human_readable() {
             return serializer.serialize_bytes(&self.0);
@@ -97,15 +98,15 @@ impl Serialize for Text {
         match std::str::from_utf8(&self.0) {
             Ok(text) => serializer.serialize_str(text),
             Err(_) => {
-                let mut object = serializer.serialize_map(Some(1))?;
-                object.serialize_entry(BASE64, &STANDARD.encode(&self.0))?;
-                object.end()
+                let mut map = serializer.serialize_map(Some(1))?;
+                map.serialize_entry(BASE64_KEY, &STANDARD.encode(&self.0))?;
+                map.end()
             }
         }
     }
 }
 
-impl<'de> Deserialize<'de> for Text {
+impl<'de> Deserialize<'de> for TextBytes {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         match deserializer.is_human_readable() {
             true => deserializer.deserialize_any(TextVisitor),
@@ -117,32 +118,32 @@ impl<'de> Deserialize<'de> for Text {
 struct TextVisitor;
 
 impl<'de> Visitor<'de> for TextVisitor {
-    type Value = Text;
+    type Value = TextBytes;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a string, or an object with a 'base64' key")
     }
 
-    fn visit_str<E: Error>(self, text: &str) -> Result<Text, E> {
-        Ok(Text(text.as_bytes().to_vec()))
+    fn visit_str<E: Error>(self, text: &str) -> Result<TextBytes, E> {
+        Ok(TextBytes(text.as_bytes().to_vec()))
     }
 
-    fn visit_string<E: Error>(self, text: String) -> Result<Text, E> {
-        Ok(Text(text.into_bytes()))
+    fn visit_string<E: Error>(self, text: String) -> Result<TextBytes, E> {
+        Ok(TextBytes(text.into_bytes()))
     }
 
-    fn visit_bytes<E: Error>(self, bytes: &[u8]) -> Result<Text, E> {
-        Ok(Text(bytes.to_vec()))
+    fn visit_bytes<E: Error>(self, bytes: &[u8]) -> Result<TextBytes, E> {
+        Ok(TextBytes(bytes.to_vec()))
     }
 
-    fn visit_byte_buf<E: Error>(self, bytes: Vec<u8>) -> Result<Text, E> {
-        Ok(Text(bytes))
+    fn visit_byte_buf<E: Error>(self, bytes: Vec<u8>) -> Result<TextBytes, E> {
+        Ok(TextBytes(bytes))
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<Text, A::Error> {
-        let (key, text): (String, String) = object.next_entry()?.ok_or_else(|| A::Error::missing_field(BASE64))?;
-        match STANDARD.decode(text) {
-            Ok(bytes) if key == BASE64 => Ok(Text(bytes)),
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<TextBytes, A::Error> {
+        let (key, encoded): (String, String) = map.next_entry()?.ok_or_else(|| A::Error::missing_field(BASE64_KEY))?;
+        match STANDARD.decode(encoded) {
+            Ok(bytes) if key == BASE64_KEY => Ok(TextBytes(bytes)),
             _ => Err(A::Error::custom("invalid base64")),
         }
     }
@@ -153,14 +154,14 @@ mod tests {
     use super::*;
 
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
-    struct Words(#[serde(with = "crate::as_text")] Vec<Option<Vec<u8>>>);
+    struct OptionalArgs(#[serde(with = "crate::as_text")] Vec<Option<Vec<u8>>>);
 
     #[test]
-    fn bytes_are_text_where_they_can_be() {
-        let words = Words(vec![Some(b"a b".to_vec()), None, Some(vec![0xff, b'a'])]);
-        let text = serde_json::to_string(&words).unwrap();
-        assert_eq!(text, r#"["a b",null,{"base64":"/2E="}]"#);
-        assert_eq!(serde_json::from_str::<Words>(&text).unwrap(), words);
-        assert!(serde_json::from_str::<Words>(r#"[{"base64":"?"}]"#).is_err());
+    fn utf8_is_serialized_as_string_and_other_bytes_as_base64() {
+        let args = OptionalArgs(vec![Some(b"a b".to_vec()), None, Some(vec![0xff, b'a'])]);
+        let json = serde_json::to_string(&args).unwrap();
+        assert_eq!(json, r#"["a b",null,{"base64":"/2E="}]"#);
+        assert_eq!(serde_json::from_str::<OptionalArgs>(&json).unwrap(), args);
+        assert!(serde_json::from_str::<OptionalArgs>(r#"[{"base64":"?"}]"#).is_err());
     }
 }

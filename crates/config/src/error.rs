@@ -1,4 +1,4 @@
-//! The errors that users see.
+//! User-facing error types.
 
 use std::borrow::Cow;
 use std::{fmt, io};
@@ -27,7 +27,8 @@ pub enum ErrorKind {
     Hosts,
 }
 
-// Constants, because new variants would break exhaustive matches, and renamed ones `use ErrorKind::Asked`.
+// These are constants for backward compatibility. Adding variants would break exhaustive matches, and renaming the
+// existing variants would break `use ErrorKind::Asked`.
 #[expect(non_upper_case_globals, reason = "these constants are used like variants")]
 impl ErrorKind {
     /// The request is invalid or cannot be satisfied.
@@ -38,18 +39,18 @@ impl ErrorKind {
 
 impl Error {
     /// Creates an error of kind [`ErrorKind::Usage`].
-    pub fn usage(problem: impl fmt::Display) -> Self {
-        Self { kind: ErrorKind::Usage, problem: problem.to_string(), remedy: None }
+    pub fn usage(message: impl fmt::Display) -> Self {
+        Self { kind: ErrorKind::Usage, problem: message.to_string(), remedy: None }
     }
 
     /// Creates an error of kind [`ErrorKind::Local`].
-    pub fn local(problem: impl fmt::Display) -> Self {
-        Self { kind: ErrorKind::Local, problem: problem.to_string(), remedy: None }
+    pub fn local(message: impl fmt::Display) -> Self {
+        Self { kind: ErrorKind::Local, problem: message.to_string(), remedy: None }
     }
 
     /// Creates an error of kind [`ErrorKind::Hosts`].
-    pub fn hosts(problem: impl fmt::Display) -> Self {
-        Self { kind: ErrorKind::Hosts, problem: problem.to_string(), remedy: None }
+    pub fn hosts(message: impl fmt::Display) -> Self {
+        Self { kind: ErrorKind::Hosts, problem: message.to_string(), remedy: None }
     }
 
     /// Adds a hint on how to fix the problem.
@@ -58,21 +59,21 @@ impl Error {
     }
 }
 
-/// Aliases that released programs use.
+/// Aliases kept for backward compatibility.
 impl Error {
     /// Alias of [`Error::usage`].
-    pub fn asked(problem: impl fmt::Display) -> Self {
-        Self::usage(problem)
+    pub fn asked(message: impl fmt::Display) -> Self {
+        Self::usage(message)
     }
 
     /// Alias of [`Error::local`].
-    pub fn here(problem: impl fmt::Display) -> Self {
-        Self::local(problem)
+    pub fn here(message: impl fmt::Display) -> Self {
+        Self::local(message)
     }
 
     /// Alias of [`Error::hosts`].
-    pub fn of_hosts(problem: impl fmt::Display) -> Self {
-        Self::hosts(problem)
+    pub fn of_hosts(message: impl fmt::Display) -> Self {
+        Self::hosts(message)
     }
 
     /// Alias of [`Error::with_hint`].
@@ -84,7 +85,7 @@ impl Error {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.remedy {
-            Some(remedy) => write!(f, "{} ({remedy})", self.problem),
+            Some(hint) => write!(f, "{} ({hint})", self.problem),
             None => f.write_str(&self.problem),
         }
     }
@@ -92,14 +93,16 @@ impl fmt::Display for Error {
 
 impl std::error::Error for Error {}
 
-/// A typed error that users see. It converts to [`Error`], whose released fields have no room for a source.
+/// A typed, user-facing error that converts to [`Error`].
+///
+/// The conversion drops the error's source, because adding a field to [`Error`] would be a breaking change.
 pub trait Diagnostic: std::error::Error {
     /// Returns the category, which determines the exit code.
     fn kind(&self) -> ErrorKind {
         ErrorKind::Usage
     }
 
-    /// Returns how to fix the problem, unless the message says so.
+    /// Returns a hint on how to fix the problem, or `None` if the message makes the fix obvious.
     fn hint(&self) -> Option<String> {
         None
     }
@@ -117,14 +120,16 @@ impl From<io::Error> for Error {
     }
 }
 
-/// Why a text is not a valid value. It displays as `problem: hint`; a TOML file shows the hint beside the value instead.
+/// An error from parsing a single value.
 ///
-/// `P` is an enum, or a fixed phrase for a parser whose errors carry no data.
+/// It is displayed as `problem: hint`. In TOML diagnostics, the hint is shown next to the value instead.
+///
+/// `P` is an enum, or a static string if the parser's errors carry no data.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{problem}{}{hint}", if hint.is_empty() { "" } else { ": " })]
 pub struct ValueError<P = &'static str> {
     pub problem: P,
-    /// What to write instead. May be empty.
+    /// A suggested fix. May be empty.
     pub hint: Cow<'static, str>,
 }
 

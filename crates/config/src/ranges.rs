@@ -1,6 +1,6 @@
 //! Host ranges in the notation of Slurm and pdsh: `node[01-16]`, `rack[1-2]n[1,3,5-7]`.
 
-/// An invalid range. The message continues the text of the host.
+/// An invalid host range. The message has no subject, so callers print it after the host name.
 #[derive(Debug, thiserror::Error)]
 pub enum RangeError {
     #[error("is missing a closing ']'")]
@@ -15,31 +15,34 @@ pub enum RangeError {
 
 /// Splits a list at the commas that are outside brackets.
 pub fn split(list: &str) -> impl Iterator<Item = &str> {
-    let mut is_inside = false;
+    let mut in_brackets = false;
     list.split(move |c| {
-        is_inside = c == '[' || (is_inside && c != ']');
-        c == ',' && !is_inside
+        in_brackets = c == '[' || (in_brackets && c != ']');
+        c == ',' && !in_brackets
     })
 }
 
-/// Expands the ranges in a host. Brackets that contain a colon are an IPv6 address.
+/// Expands the ranges in a host name. Brackets that contain a colon enclose an IPv6 address and are left unchanged.
 pub fn expand(host: &str, max_hosts: usize) -> Result<Vec<String>, RangeError> {
     let mut hosts = vec![String::new()];
     let mut rest = host;
-    while let Some((before, after)) = rest.split_once('[') {
-        let (inside, after) = after.split_once(']').ok_or(RangeError::Unclosed)?;
-        let parts =
-            if inside.contains(':') { vec![format!("[{inside}]")] } else { numbers(inside, max_hosts / hosts.len())? };
-        hosts = hosts.iter().flat_map(|host| parts.iter().map(move |part| format!("{host}{before}{part}"))).collect();
-        rest = after;
+    while let Some((prefix, remainder)) = rest.split_once('[') {
+        let (range_list, remainder) = remainder.split_once(']').ok_or(RangeError::Unclosed)?;
+        let parts = if range_list.contains(':') {
+            vec![format!("[{range_list}]")]
+        } else {
+            expand_numbers(range_list, max_hosts / hosts.len())?
+        };
+        hosts = hosts.iter().flat_map(|host| parts.iter().map(move |part| format!("{host}{prefix}{part}"))).collect();
+        rest = remainder;
     }
     Ok(hosts.into_iter().map(|host| host + rest).collect())
 }
 
-/// Expands `1,3,05-07`. Each number has at least as many digits as the start of its range.
-fn numbers(ranges: &str, max_count: usize) -> Result<Vec<String>, RangeError> {
+/// Expands a list such as `1,3,05-07`. Each number is zero-padded to the width of the first number in its range.
+fn expand_numbers(range_list: &str, max_count: usize) -> Result<Vec<String>, RangeError> {
     let mut numbers = Vec::new();
-    for range in ranges.split(',').map(str::trim) {
+    for range in range_list.split(',').map(str::trim) {
         let (first, last) = range.split_once('-').unwrap_or((range, range));
         let parse =
             |digits: &str| digits.parse::<u32>().ok().filter(|_| !digits.starts_with('+') && digits.len() <= 10);
@@ -59,27 +62,27 @@ fn numbers(ranges: &str, max_count: usize) -> Result<Vec<String>, RangeError> {
 mod tests {
     use super::*;
 
-    fn expanded(list: &str) -> Result<String, RangeError> {
+    fn expand_list(list: &str) -> Result<String, RangeError> {
         Ok(split(list).map(|host| expand(host, 100)).collect::<Result<Vec<_>, _>>()?.concat().join(" "))
     }
 
     #[test]
-    fn ranges_keep_their_padding_and_multiply() {
-        assert_eq!(expanded("node[08-10],b").unwrap(), "node08 node09 node10 b");
-        assert_eq!(expanded("n[9-10]").unwrap(), "n9 n10");
-        assert_eq!(expanded("4/me@r[1-2]n[1,3]:22").unwrap(), "4/me@r1n1:22 4/me@r1n3:22 4/me@r2n1:22 4/me@r2n3:22");
-        assert_eq!(expanded("10.0.0.[7-8]").unwrap(), "10.0.0.7 10.0.0.8");
+    fn expansion_keeps_zero_padding_and_combines_ranges() {
+        assert_eq!(expand_list("node[08-10],b").unwrap(), "node08 node09 node10 b");
+        assert_eq!(expand_list("n[9-10]").unwrap(), "n9 n10");
+        assert_eq!(expand_list("4/me@r[1-2]n[1,3]:22").unwrap(), "4/me@r1n1:22 4/me@r1n3:22 4/me@r2n1:22 4/me@r2n3:22");
+        assert_eq!(expand_list("10.0.0.[7-8]").unwrap(), "10.0.0.7 10.0.0.8");
     }
 
     #[test]
-    fn an_ipv6_address_is_not_a_range() {
-        assert_eq!(expanded("me@[::1]:2222,[fe80::1]").unwrap(), "me@[::1]:2222 [fe80::1]");
+    fn ipv6_address_is_not_expanded() {
+        assert_eq!(expand_list("me@[::1]:2222,[fe80::1]").unwrap(), "me@[::1]:2222 [fe80::1]");
     }
 
     #[test]
-    fn invalid_and_huge_ranges_are_refused() {
+    fn invalid_and_oversized_ranges_are_rejected() {
         assert_eq!(expand("n[1-100]", 100).unwrap().len(), 100);
-        for (list, problem) in [
+        for (list, expected) in [
             ("n[1-2", "closing ']'"),
             ("n[]", "invalid range"),
             ("n[a-c]", "invalid range"),
@@ -88,7 +91,7 @@ mod tests {
             ("n[0-4294967295]", "too many"),
             ("n[1-20]m[1-6]", "too many"),
         ] {
-            assert!(expanded(list).unwrap_err().to_string().contains(problem), "{list}");
+            assert!(expand_list(list).unwrap_err().to_string().contains(expected), "{list}");
         }
     }
 }

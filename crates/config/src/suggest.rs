@@ -1,31 +1,31 @@
-//! Near misses: the word that was probably meant.
+//! "Did you mean" suggestions for misspelled names.
 
-/// Most edits between a word and its suggestion; an edit changes, adds, removes or swaps letters.
-const MOST_EDITS: usize = 3;
+/// Maximum Damerau-Levenshtein distance between a word and its suggestion.
+const MAX_EDIT_DISTANCE: usize = 3;
 
-/// Finds the candidate that differs least from the word, if it is near enough to be worth a "did you mean".
-pub fn nearest<'c>(word: &str, candidates: impl IntoIterator<Item = &'c str>) -> Option<&'c str> {
-    let word = folded(word);
-    let near = candidates.into_iter().filter_map(|candidate| {
-        let edits = edits_between(&word, &folded(candidate))?;
-        Some((edits, candidate))
+/// Returns the candidate that is most similar to `word`, or `None` if no candidate is similar enough to suggest.
+pub fn closest_match<'c>(word: &str, candidates: impl IntoIterator<Item = &'c str>) -> Option<&'c str> {
+    let word = normalize(word);
+    let matches = candidates.into_iter().filter_map(|candidate| {
+        let distance = distance_if_similar(&word, &normalize(candidate))?;
+        Some((distance, candidate))
     });
-    near.min_by_key(|(edits, _)| *edits).map(|(_, candidate)| candidate)
+    matches.min_by_key(|(distance, _)| *distance).map(|(_, candidate)| candidate)
 }
 
-/// Counts the edits between two words; none when they have too little in common. Lengths are compared first: a word may
-/// be a megabyte.
-fn edits_between(word: &str, candidate: &str) -> Option<usize> {
-    if word.len().abs_diff(candidate.len()) > MOST_EDITS {
+/// Returns the edit distance between two words, or `None` if they are too different.
+fn distance_if_similar(word: &str, candidate: &str) -> Option<usize> {
+    // Compare the lengths first: computing the distance is expensive, and `word` may be a megabyte long.
+    if word.len().abs_diff(candidate.len()) > MAX_EDIT_DISTANCE {
         return None;
     }
-    let edits = strsim::damerau_levenshtein(word, candidate);
-    let bearable = (candidate.chars().count() / 3).clamp(1, MOST_EDITS);
-    (edits <= bearable && edits < candidate.chars().count()).then_some(edits)
+    let distance = strsim::damerau_levenshtein(word, candidate);
+    let threshold = (candidate.chars().count() / 3).clamp(1, MAX_EDIT_DISTANCE);
+    (distance <= threshold && distance < candidate.chars().count()).then_some(distance)
 }
 
-/// Folds a word so that capitals, and `-` or `_`, make no difference.
-fn folded(word: &str) -> String {
+/// Normalizes a word so that comparisons ignore case and treat `-` and `_` as equal.
+fn normalize(word: &str) -> String {
     word.to_lowercase().replace('-', "_")
 }
 
@@ -34,18 +34,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slip_is_seen_and_another_word_is_not() {
+    fn suggests_for_typos_but_not_unrelated_words() {
         let keys = ["slots", "ssh", "memory", "unhealthy_after"];
-        assert_eq!(nearest("slot", keys), Some("slots"));
-        assert_eq!(nearest("Memroy", keys), Some("memory"));
-        assert_eq!(nearest("unhealthy-after", keys), Some("unhealthy_after"));
-        assert_eq!(nearest("port", keys), None);
-        assert_eq!(nearest("", keys), None);
-        assert_eq!(nearest(&"x".repeat(1 << 20), keys), None);
+        assert_eq!(closest_match("slot", keys), Some("slots"));
+        assert_eq!(closest_match("Memroy", keys), Some("memory"));
+        assert_eq!(closest_match("unhealthy-after", keys), Some("unhealthy_after"));
+        assert_eq!(closest_match("port", keys), None);
+        assert_eq!(closest_match("", keys), None);
+        assert_eq!(closest_match(&"x".repeat(1 << 20), keys), None);
     }
 
     #[test]
-    fn a_single_letter_is_no_near_miss_of_another() {
-        assert_eq!(nearest("x", ["s", "m"]), None);
+    fn single_letters_do_not_match_each_other() {
+        assert_eq!(closest_match("x", ["s", "m"]), None);
     }
 }

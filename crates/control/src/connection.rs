@@ -1,4 +1,4 @@
-//! Reaches a host's daemon the way its agent is reached, and starts it if it is not running.
+//! Connects to a host's daemon over the same transport as the host's agent, and starts the daemon if it is not running.
 
 use std::io;
 use std::path::Path;
@@ -11,36 +11,37 @@ use titan_collections::SortedMap;
 use titan_config::cluster::{Cluster, Host, SshOptions};
 use titan_config::{Diagnostic, Error};
 use titan_engine::driver::handshake::rendezvous_name;
-use titan_launch::prompt::Deadline;
-use titan_launch::{LaunchError, LaunchErrorKind, Launching, Link, Transport};
+use titan_launch::prompt::LaunchDeadline;
+use titan_launch::{AgentLink, LaunchContext, LaunchError, LaunchErrorKind, Transport};
 use titan_platform::sync::lock;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 
-use crate::protocol::{Call, Reply, Upload};
-use crate::transfer::{self, Source};
+use crate::protocol::{DaemonCall, DaemonReply, UploadStatus};
+use crate::transfer::{self, UploadEntry};
 use crate::wire;
 
-/// The prefix of a daemon's name.
+/// Prefix of a daemon's name.
 pub(crate) const DAEMON_PREFIX: &str = "daemon";
-/// The prefix of a name that stands for the daemon of a batch, whose ID follows.
+/// Prefix of an alias that identifies a daemon by its batch. The batch ID follows the prefix.
 pub(crate) const BY_BATCH_PREFIX: &str = "daemonof";
-/// Time in which a daemon must reply.
+/// Maximum time to wait for a daemon's reply.
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Pause after a failed login, and after one that was refused: some hosts ban addresses that fail often.
+/// Delay before a failed login is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Delay before a refused login is retried. It is long because some hosts ban addresses with repeated failures.
 const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// Returns the name of a host's daemon. Nobody who lacks the secret can guess it.
+/// Returns the name of a host's daemon. The name cannot be guessed without `secret`.
 pub(crate) fn daemon_name(secret: u64, host: &str) -> String {
     format!("{DAEMON_PREFIX}{}", rendezvous_name(secret, host))
 }
 
-pub(crate) fn is_refused(error: &LaunchError) -> bool {
+pub(crate) fn is_login_refused(error: &LaunchError) -> bool {
     matches!(error.kind, LaunchErrorKind::Permanent | LaunchErrorKind::Rejected)
 }
 
-/// Why a call to a daemon has failed.
+/// An error from a call to a daemon.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
     #[error(transparent)]
@@ -52,7 +53,7 @@ pub enum CallError {
          'agent' key; for another architecture, run packaging/install-agent)"
     )]
     AgentOnly,
-    /// The host's own text: the error in a [`Reply`], or the last line on stderr.
+    /// An error message from the host: either the error in a [`DaemonReply`] or the last line on stderr.
     #[error("{0}")]
     Remote(String),
     #[error(transparent)]
@@ -67,59 +68,75 @@ impl Diagnostic for CallError {
 
 /// Connects to the daemons on a set of hosts.
 #[derive(Clone)]
-pub(crate) struct Connector {
+pub(crate) struct DaemonConnector {
     transport: Arc<dyn Transport>,
-    launching: Arc<Launching>,
-    /// The last failure to reach each host, and until when it is repeated instead of logging in again.
-    failures: Arc<Mutex<SortedMap<String, (LaunchError, Instant)>>>,
+    launch_context: Arc<LaunchContext>,
+    /// The last connection error of each host, and the time at which a retry is allowed. Until then, the cached error
+    /// is returned without another login.
+    recent_failures: Arc<Mutex<SortedMap<String, (LaunchError, Instant)>>>,
 }
 
 /// A connection to a daemon.
-pub(crate) struct Connection {
-    pub(crate) link: Link,
+pub(crate) struct DaemonConnection {
+    pub(crate) link: AgentLink,
 }
 
-impl Connector {
+impl DaemonConnector {
     pub(crate) fn new(transport: &Arc<dyn Transport>, hosts: Vec<Host>, ssh: &SshOptions) -> Result<Self, Error> {
-        // The name of the directory for ssh's control sockets, which must differ from all others in use.
-        static COUNT: AtomicUsize = AtomicUsize::new(0);
-        let name = format!("client-{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
-        let launching = transport.launching(&Cluster { hosts, ssh: ssh.clone(), ..Cluster::default() }, &name, None)?;
-        Ok(Self { transport: Arc::clone(transport), launching: Arc::new(launching), failures: Arc::default() })
+        // The directory for ssh's control sockets must be unique among all connectors in use.
+        static NEXT_ID: AtomicUsize = AtomicUsize::new(0);
+        let control_dir_name = format!("client-{}-{}", std::process::id(), NEXT_ID.fetch_add(1, Ordering::Relaxed));
+        let launch_context = transport.launch_context(
+            &Cluster { hosts, ssh: ssh.clone(), ..Cluster::default() },
+            &control_dir_name,
+            None,
+        )?;
+        Ok(Self {
+            transport: Arc::clone(transport),
+            launch_context: Arc::new(launch_context),
+            recent_failures: Arc::default(),
+        })
     }
 
-    pub(crate) async fn connect(&self, host: &Host, name: &str) -> Result<Connection, LaunchError> {
-        if let Some((error, _)) = lock(&self.failures).get(&host.name).filter(|(_, until)| Instant::now() < *until) {
+    pub(crate) async fn connect(&self, host: &Host, daemon_name: &str) -> Result<DaemonConnection, LaunchError> {
+        if let Some((error, _)) =
+            lock(&self.recent_failures).get(&host.name).filter(|(_, retry_at)| Instant::now() < *retry_at)
+        {
             return Err(error.clone());
         }
-        // A daemon does not need the tasks' working directory, which may be gone.
-        let launcher = self.transport.launcher(&Host { workdir: None, ..host.clone() }, &self.launching.ssh);
-        let limit = self.launching.ssh.start_timeout;
-        let launched = Deadline::after(limit).run(launcher.launch(&self.launching, name)).await;
-        let launched = launched.unwrap_or_else(|_| Err(LaunchError::too_slow(limit)));
-        if let Err(error) = &launched {
-            let until = Instant::now() + if is_refused(error) { REFUSED_RETRY_DELAY } else { RETRY_DELAY };
-            lock(&self.failures).insert(host.name.clone(), (error.clone(), until));
+        // A daemon does not need the tasks' working directory, which may have been removed.
+        let launcher = self.transport.launcher(&Host { workdir: None, ..host.clone() }, &self.launch_context.ssh);
+        let start_timeout = self.launch_context.ssh.start_timeout;
+        let result = LaunchDeadline::after(start_timeout).run(launcher.launch(&self.launch_context, daemon_name)).await;
+        let result = result.unwrap_or_else(|_| Err(LaunchError::timed_out(start_timeout)));
+        if let Err(error) = &result {
+            let retry_at = Instant::now() + if is_login_refused(error) { REFUSED_RETRY_DELAY } else { RETRY_DELAY };
+            lock(&self.recent_failures).insert(host.name.clone(), (error.clone(), retry_at));
         }
-        launched.map(|link| Connection { link })
+        result.map(|link| DaemonConnection { link })
     }
 
     /// Makes one call on a new connection.
-    pub(crate) async fn call<T: DeserializeOwned>(&self, host: &Host, name: &str, call: &Call) -> Result<T, CallError> {
-        self.connect(host, name).await?.call(call).await
+    pub(crate) async fn call<T: DeserializeOwned>(
+        &self,
+        host: &Host,
+        daemon_name: &str,
+        call: &DaemonCall,
+    ) -> Result<T, CallError> {
+        self.connect(host, daemon_name).await?.call(call).await
     }
 }
 
-impl Connection {
+impl DaemonConnection {
     pub(crate) async fn call<T: DeserializeOwned>(
         &mut self,
         call: &(impl serde::Serialize + Sync),
     ) -> Result<T, CallError> {
-        let replied = async {
+        let exchange = async {
             wire::send(&mut *self.link.writer, call).await?;
-            wire::receive::<Reply<T>>(&mut *self.link.reader, REPLY_TIMEOUT).await
+            wire::receive::<DaemonReply<T>>(&mut *self.link.reader, REPLY_TIMEOUT).await
         };
-        match replied.await {
+        match exchange.await {
             Ok(reply) => reply.map_err(CallError::Remote),
             Err(error) if error.kind() == io::ErrorKind::TimedOut => Err(CallError::Timeout),
             Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(CallError::AgentOnly),
@@ -130,27 +147,27 @@ impl Connection {
         }
     }
 
-    /// Stores files on all replicas.
-    pub(crate) async fn upload(&mut self, sources: &[Source]) -> io::Result<()> {
-        upload(&mut tokio::io::join(&mut *self.link.reader, &mut *self.link.writer), sources).await
+    /// Uploads files to the daemon, which copies them to all replicas.
+    pub(crate) async fn upload(&mut self, entries: &[UploadEntry]) -> io::Result<()> {
+        upload(&mut tokio::io::join(&mut *self.link.reader, &mut *self.link.writer), entries).await
     }
 
-    /// Makes a call that is answered with files, and stores them in a directory.
-    pub(crate) async fn download(&mut self, call: &Call, directory: &Path) -> io::Result<()> {
+    /// Makes a call whose reply is a stream of files, and writes those files to `directory`.
+    pub(crate) async fn download(&mut self, call: &DaemonCall, directory: &Path) -> io::Result<()> {
         wire::send(&mut *self.link.writer, call).await?;
         transfer::receive(&mut *self.link.reader, directory).await?
     }
 }
 
-/// Performs [`Call::Upload`] on a stream.
+/// Performs a [`DaemonCall::Upload`] on `stream`, and waits for it to complete.
 pub(crate) async fn upload(
     stream: &mut (impl AsyncRead + AsyncWrite + Send + Unpin),
-    sources: &[Source],
+    entries: &[UploadEntry],
 ) -> io::Result<()> {
-    wire::send(stream, &Call::Upload).await?;
-    transfer::send(stream, sources).await?;
-    while let Upload::InProgress =
-        wire::receive::<Reply<Upload>>(stream, REPLY_TIMEOUT).await?.map_err(io::Error::other)?
+    wire::send(stream, &DaemonCall::Upload).await?;
+    transfer::send(stream, entries).await?;
+    while let UploadStatus::InProgress =
+        wire::receive::<DaemonReply<UploadStatus>>(stream, REPLY_TIMEOUT).await?.map_err(io::Error::other)?
     {}
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Diagnostic output through `tracing`: on stderr if `TITAN_LOG` asks for it, and in a bounded file for each daemon.
+//! Diagnostic logging through `tracing`: to stderr if `TITAN_LOG` is set, and to a rotating log file for each daemon.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -11,62 +11,64 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::{self, MakeWriter};
 use tracing_subscriber::prelude::*;
 
-const VARIABLE: &str = "TITAN_LOG";
-const CURRENT: &str = "daemon.log";
-const PREVIOUS: &str = "daemon.log.1";
-/// Size at which the current file replaces the previous one.
+const FILTER_ENV_VAR: &str = "TITAN_LOG";
+const CURRENT_LOG_FILE: &str = "daemon.log";
+const ROTATED_LOG_FILE: &str = "daemon.log.1";
+/// Size at which the log file is rotated.
 const MAX_FILE_BYTES: u64 = 512 << 10;
 
 #[derive(Debug, thiserror::Error)]
-#[error("{VARIABLE} must be a level (error, warn, info, debug or trace), or a list such as titan_raft=debug,info")]
-pub struct InvalidFilter;
+#[error(
+    "{FILTER_ENV_VAR} must be a level (error, warn, info, debug or trace), or a list such as titan_raft=debug,info"
+)]
+pub struct InvalidLogFilter;
 
 /// Prints diagnostics on stderr if `TITAN_LOG` is set.
-pub fn log_to_stderr() -> Result<(), InvalidFilter> {
+pub fn log_to_stderr() -> Result<(), InvalidLogFilter> {
     if let Some(filter) = filter_from_environment()? {
-        install(filter, io::stderr);
+        install_subscriber(filter, io::stderr);
     }
     Ok(())
 }
 
-/// Writes diagnostics to a daemon's directory, as long as it exists.
+/// Writes diagnostics to a log file in a daemon's directory. Lines are discarded while the directory does not exist.
 pub(crate) fn log_to_directory(directory: &Path) {
     let filter = filter_from_environment().ok().flatten().unwrap_or_else(|| Targets::new().with_default(Level::INFO));
-    install(filter, Mutex::new(BoundedLog(directory.to_owned())));
+    install_subscriber(filter, Mutex::new(RotatingLog(directory.to_owned())));
 }
 
-/// Returns what [`log_to_directory`] has kept, the oldest line first.
-pub(crate) fn read(directory: &Path) -> Vec<u8> {
-    [PREVIOUS, CURRENT].map(|name| fs::read(directory.join(name)).unwrap_or_default()).concat()
+/// Returns the log that [`log_to_directory`] has written, oldest line first.
+pub(crate) fn read_log(directory: &Path) -> Vec<u8> {
+    [ROTATED_LOG_FILE, CURRENT_LOG_FILE].map(|name| fs::read(directory.join(name)).unwrap_or_default()).concat()
 }
 
-fn filter_from_environment() -> Result<Option<Targets>, InvalidFilter> {
-    let Some(value) = std::env::var(VARIABLE).ok().filter(|value| !value.is_empty()) else { return Ok(None) };
-    // A misspelled level would otherwise be taken for the name of a module, and print nothing.
+fn filter_from_environment() -> Result<Option<Targets>, InvalidLogFilter> {
+    let Some(value) = std::env::var(FILTER_ENV_VAR).ok().filter(|value| !value.is_empty()) else { return Ok(None) };
+    // Without this check, a misspelled level would be parsed as a module name, and nothing would be logged.
     let is_valid = |targets: &Targets| targets.iter().all(|(target, _)| target.starts_with("titan"));
-    value.parse().ok().filter(is_valid).map(Some).ok_or(InvalidFilter)
+    value.parse().ok().filter(is_valid).map(Some).ok_or(InvalidLogFilter)
 }
 
-fn install(filter: Targets, writer: impl for<'w> MakeWriter<'w> + Send + Sync + 'static) {
+fn install_subscriber(filter: Targets, writer: impl for<'w> MakeWriter<'w> + Send + Sync + 'static) {
     let _ = tracing_subscriber::registry()
         .with(fmt::layer().with_writer(writer).log_internal_errors(false))
         .with(filter)
         .try_init();
 }
 
-struct BoundedLog(PathBuf);
+struct RotatingLog(PathBuf);
 
-impl BoundedLog {
+impl RotatingLog {
     fn open(&self) -> io::Result<File> {
-        OpenOptions::new().append(true).create(true).mode(0o600).open(self.0.join(CURRENT))
+        OpenOptions::new().append(true).create(true).mode(0o600).open(self.0.join(CURRENT_LOG_FILE))
     }
 }
 
-impl Write for BoundedLog {
+impl Write for RotatingLog {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let mut file = self.open()?;
         if file.metadata()?.len() >= MAX_FILE_BYTES {
-            fs::rename(self.0.join(CURRENT), self.0.join(PREVIOUS))?;
+            fs::rename(self.0.join(CURRENT_LOG_FILE), self.0.join(ROTATED_LOG_FILE))?;
             file = self.open()?;
         }
         file.write(line)
@@ -82,23 +84,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_is_bounded_and_keeps_its_newest_lines_in_order() {
+    fn rotation_bounds_size_and_keeps_newest_lines() {
         const LINE_BYTES: usize = 8 << 10;
         let directory = tempfile::tempdir().unwrap();
-        let mut log = BoundedLog(directory.path().to_owned());
-        let lines: Vec<Vec<u8>> = (0..=u8::MAX).map(|number| vec![number; LINE_BYTES]).collect();
+        let mut log = RotatingLog(directory.path().to_owned());
+        let lines: Vec<Vec<u8>> = (0..=u8::MAX).map(|byte| vec![byte; LINE_BYTES]).collect();
         lines.iter().for_each(|line| log.write_all(line).unwrap());
-        let kept = read(directory.path());
+        let contents = read_log(directory.path());
         let limit = MAX_FILE_BYTES as usize;
-        assert!((limit..=2 * (limit + LINE_BYTES)).contains(&kept.len()), "{}", kept.len());
-        assert!(lines.concat().ends_with(&kept));
+        assert!((limit..=2 * (limit + LINE_BYTES)).contains(&contents.len()), "{}", contents.len());
+        assert!(lines.concat().ends_with(&contents));
     }
 
     #[test]
-    fn logging_does_not_recreate_a_removed_directory() {
+    fn logging_does_not_recreate_removed_directory() {
         let root = tempfile::tempdir().unwrap();
         let directory = root.path().join("removed");
-        assert!(BoundedLog(directory.clone()).write_all(b"line\n").is_err());
-        assert!(!directory.exists() && read(&directory).is_empty());
+        assert!(RotatingLog(directory.clone()).write_all(b"line\n").is_err());
+        assert!(!directory.exists() && read_log(&directory).is_empty());
     }
 }

@@ -1,8 +1,8 @@
-//! The names under which a client reaches the host daemons of Titan 0.2.0.
+//! Name prefixes with which a client addresses the host daemons of Titan 0.2.0.
 
-/// The prefix of a daemon's name.
+/// Prefix of a daemon's name.
 pub(crate) const NAME_PREFIX: &str = "deputy";
-/// The prefix of a name that stands for the daemon of a batch, whose ID follows.
+/// Prefix of an alias that identifies a daemon by its batch. The batch ID follows the prefix.
 pub(crate) const BY_BATCH_PREFIX: &str = "deputyof";
-/// Precedes either name if the client wants to remove the batch. A daemon that is down is then not restarted.
+/// Prepended to a name or alias when the client removes the batch, so that a stopped daemon is not restarted.
 pub(crate) const REMOVAL_PREFIX: &str = "deputyremove";

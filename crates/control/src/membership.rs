@@ -1,49 +1,51 @@
-//! The daemons of one detached batch. The manager replicas are fixed at the handover; workers can be added later.
+//! The set of daemons that belong to a detached batch. The manager replicas are fixed at the handover, but workers can
+//! be added later.
 
 use serde::{Deserialize, Serialize};
 
-/// The position of a daemon in [`Membership::nodes`], from 1.
+/// The one-based index of a daemon in [`Membership::nodes`].
 pub type NodeId = u16;
 
-/// All daemons of a batch, and the identity of one of them.
+/// One daemon's view of the batch: its own identity, and the list of all daemons.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Membership {
-    pub batch: String,
+    pub batch_id: String,
     pub id: NodeId,
-    pub nodes: Vec<Node>,
+    pub nodes: Vec<DaemonNode>,
     /// The daemons that are manager replicas. The first is the initial leader.
     pub replicas: Vec<NodeId>,
-    /// The certificate of the batch's authority.
-    pub authority: Vec<u8>,
+    /// The certificate of the batch's certificate authority (CA).
+    pub ca_certificate: Vec<u8>,
     /// The private key of this daemon.
-    pub key: Vec<u8>,
+    pub private_key: Vec<u8>,
 }
 
-/// A daemon as the others know it.
+/// The public information about a daemon that its peers need.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Node {
-    /// The name of its host in the batch.
+pub struct DaemonNode {
+    /// The name of the daemon's host in the batch.
     pub host: String,
-    /// The name of its socket and of its directory.
-    pub daemon: String,
-    /// IP addresses or DNS names, each with a port, at which others try to reach it.
+    /// The name of the daemon's socket and directory.
+    pub daemon_name: String,
+    /// The IP addresses or DNS names, with ports, at which peers try to reach the daemon.
     pub addresses: Vec<(String, u16)>,
-    /// The port on which it listens.
+    /// The port on which the daemon listens.
     pub port: u16,
     pub certificate: Vec<u8>,
-    /// The authority that issued the certificate, if the daemon was added after the batch's authority was discarded.
-    pub own_authority: Option<Vec<u8>>,
+    /// The certificate of the CA that issued `certificate`, if the daemon was added after the batch's CA key was
+    /// discarded.
+    pub own_ca_certificate: Option<Vec<u8>>,
 }
 
-/// A daemon that was added to a running batch, as the log has it.
+/// A daemon that was added to a running batch, as stored in the replicated log.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Addition {
+pub(crate) struct AddedDaemon {
     pub id: NodeId,
-    pub node: Node,
+    pub node: DaemonNode,
 }
 
 impl Membership {
-    pub fn node(&self, id: NodeId) -> Option<&Node> {
+    pub fn node(&self, id: NodeId) -> Option<&DaemonNode> {
         self.nodes.get(usize::from(id).checked_sub(1)?)
     }
 
@@ -51,11 +53,11 @@ impl Membership {
         1..=self.nodes.len() as NodeId
     }
 
-    pub(crate) fn id_of_host(&self, host: &str) -> Option<NodeId> {
+    pub(crate) fn id_for_host(&self, host: &str) -> Option<NodeId> {
         self.ids().zip(&self.nodes).find_map(|(id, node)| (node.host == host).then_some(id))
     }
 
-    pub(crate) fn host(&self, id: NodeId) -> String {
+    pub(crate) fn host_name(&self, id: NodeId) -> String {
         self.node(id).map(|node| node.host.clone()).unwrap_or_default()
     }
 

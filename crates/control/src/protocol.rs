@@ -1,4 +1,6 @@
-//! The calls that a host daemon answers. A daemon may be older than its client, so new variants go at the end.
+//! The RPC protocol of the host daemon.
+//!
+//! Variants are encoded by index, and a daemon may be older than its client, so new variants must be added at the end.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -8,146 +10,149 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use titan_collections::SortedMap;
 use titan_config::cluster::Ports;
-use titan_store::request::Response;
+use titan_store::request::BatchResponse;
 
 use crate::membership::{Membership, NodeId};
 
-/// What a host answers that has nothing of a batch. Clients of other releases match this text.
-pub(crate) const NO_BATCH: &str = "this host has no batch";
+/// The error message of a host that does not have the requested batch. Clients of other releases match on this text.
+pub(crate) const NO_BATCH_MESSAGE: &str = "this host has no batch";
 
-/// The reply to a [`Call`]. The error is a message for the user.
-pub(crate) type Reply<T> = Result<T, String>;
+/// The reply to a [`DaemonCall`]. The error is a message for the user.
+pub(crate) type DaemonReply<T> = Result<T, String>;
 
-/// A call, from the daemon's own user over a private socket, or from another daemon of the batch over mutual TLS.
+/// An RPC to a daemon.
+///
+/// Calls come either from the user who owns the daemon, over a private socket, or from another daemon of the batch,
+/// over mutual TLS.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) enum Call {
-    /// Starts to listen for other daemons. Replies with [`Listening`].
+pub(crate) enum DaemonCall {
+    /// Starts listening for other daemons. Replies with a [`ListenerInfo`].
     Listen {
         ports: Option<Ports>,
     },
-    /// Tells the daemon who it and the others are.
+    /// Sets the daemon's identity and its peers.
     Configure(Box<Membership>),
-    /// Tries to connect to all other daemons. Replies with those that failed, and why.
+    /// Tries to connect to all other daemons. Replies with the [`UnreachablePeers`].
     Probe,
-    /// Stores the files that follow on all replicas. Replies with [`Upload`]s.
+    /// Stores the files that follow this call on all replicas. Replies with a sequence of [`UploadStatus`] messages.
     Upload,
-    /// Makes the configuration durable. From now on, the daemon's directory stays until [`Call::Remove`].
+    /// Persists the configuration. The daemon then keeps its directory until it receives [`DaemonCall::Remove`].
     Stage,
-    /// Reports that the handover is committed. Replies with whether that is news.
+    /// Notifies the daemon that the handover is committed. Replies with `false` if the daemon already knew.
     Start,
     /// Replies with a [`ReplicaStatus`].
     Describe,
-    /// Replies with the progress according to this replica's log, as JSON.
+    /// Replies with the batch's progress as JSON, computed from this replica's log.
     Summarize,
-    /// Passes a request, as JSON, to the manager. Replies with an [`Outcome`].
+    /// Passes a JSON-encoded request to the manager. Replies with a [`RequestOutcome`].
     Request(Vec<u8>),
-    /// Streams [`Followed`] items, starting at a position of the replicated log.
+    /// Streams [`FollowMessage`]s, starting at position `from` of the replicated log.
     Follow {
         from: u64,
     },
-    /// Replies with the batch ID, followed by the specification and the journal as they were handed over.
-    Origin,
+    /// Replies with the batch ID, followed by the specification and the journal as of the handover.
+    InitialState,
     /// Replies with the daemon's diagnostic log.
     Diagnostics,
     /// Makes the daemon delete its directory and exit.
     Remove,
-    /// Does the same on all daemons. Replies with the hosts on which it did.
+    /// Removes all daemons of the batch. Replies with the hosts on which the removal succeeded.
     RemoveAll,
     /// Turns the stream into a connection to the host's agent.
-    Agent(AgentStart),
+    Agent(AgentLaunchSpec),
     /// Turns the stream into a connection between two Raft replicas.
     Raft,
     Ping,
-    /// Shows that the client is still there. It has no reply.
+    /// Resets the connection's idle timeout. There is no reply.
     KeepAlive,
-    /// Replies with the checkpoints of the tasks that have not completed, as in an upload.
+    /// Replies with the checkpoints of the tasks that have not completed, in the same format as an upload.
     Checkpoints,
-    /// Replies with the [`Membership`] as this daemon knows it, without the key. Only a leader knows of added daemons.
-    Members,
+    /// Replies with this daemon's [`Membership`], without the private key. Only the leader's membership includes
+    /// daemons that were added after the handover.
+    Membership,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Listening {
+pub struct ListenerInfo {
     pub addresses: Vec<IpAddr>,
     pub port: u16,
-    /// The host's wall clock, in milliseconds since 1970.
+    /// The host's wall clock time, in milliseconds since the Unix epoch.
     pub now_ms: u64,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Upload {
-    /// A sign of life while the files are copied to the other replicas.
+pub(crate) enum UploadStatus {
+    /// A heartbeat, sent while the files are being copied to the other replicas.
     InProgress,
     Done,
 }
 
-/// What one replica knows of its group.
+/// One replica's view of its Raft group.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct ReplicaStatus {
     pub host: String,
     /// The hosts of all replicas.
     pub replicas: Vec<String>,
     pub leader: Option<String>,
-    /// Number of committed positions that this replica has.
-    pub committed: u64,
-    /// Why this replica has withdrawn from the group.
+    /// Number of committed log records that this replica has.
+    pub committed_records: u64,
+    /// The error that made this replica withdraw from the group, if any.
     pub error: Option<String>,
     /// Replicas to which this one has no connection.
-    pub unreachable: Vec<String>,
-    /// The leader's progress report, as JSON, if there is a leader that has recovered the batch.
-    pub live: Option<Vec<u8>>,
+    pub unreachable_replicas: Vec<String>,
+    /// The leader's progress report. `None` if there is no leader, or if the leader is still recovering the batch.
+    pub progress_json: Option<Vec<u8>>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Outcome {
-    Responded(Response),
-    /// There is no leader, or it changed. The request may or may not have been committed.
+pub(crate) enum RequestOutcome {
+    Responded(BatchResponse),
+    /// There is no leader, or the leader has changed. The request may or may not have been committed.
     NoLeader,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Followed {
+pub(crate) enum FollowMessage {
     /// The next record of the replicated log.
     Record { header: Bytes, body: Bytes },
-    /// Everything that this replica knows to be committed has been sent.
+    /// All records that this replica knows to be committed have been sent.
     UpToDate,
-    /// An encoded notification. Only the leader has them.
+    /// An encoded notification. Only the leader sends these.
     Notification(Vec<u8>),
     /// Sent every second.
     Status(Box<ReplicaStatus>),
 }
 
-/// How to start, or find, the agent on a daemon's host.
+/// The parameters for starting the agent on a daemon's host, or for connecting to it if it is already running.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct AgentStart {
-    /// The name of the agent's socket.
-    pub meeting: String,
+pub struct AgentLaunchSpec {
+    pub socket_name: String,
     pub env: BTreeMap<String, String>,
     pub workdir: Option<PathBuf>,
 }
 
-/// The result of [`Call::Probe`].
-pub(crate) type Unreached = SortedMap<NodeId, String>;
+/// The connection error of each peer that could not be reached. This is the reply to [`DaemonCall::Probe`].
+pub(crate) type UnreachablePeers = SortedMap<NodeId, String>;
 
 #[cfg(test)]
 mod fuzz {
     use titan_fuzz::{arbitrary, check, mutate, with_memory_limit};
 
-    use super::Call;
+    use super::DaemonCall;
     use crate::wire::{self, STALL_TIMEOUT};
 
-    /// Memory that a damaged frame may claim: twice the maximum size of a frame.
-    const BOUND_BYTES: usize = 32 << 20;
+    /// Maximum memory that decoding a corrupt frame may allocate: twice the maximum frame size.
+    const MAX_MEMORY_BYTES: usize = 32 << 20;
 
     #[test]
     fn calls() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         check!(|| {
             let mut bytes = Vec::new();
-            runtime.block_on(wire::send(&mut bytes, &arbitrary::value::<Call>())).unwrap();
+            runtime.block_on(wire::send(&mut bytes, &arbitrary::value::<DaemonCall>())).unwrap();
             mutate::bytes(&mut bytes);
-            with_memory_limit(BOUND_BYTES + 64 * bytes.len(), || {
-                drop(runtime.block_on(wire::receive::<Call>(&mut &bytes[..], STALL_TIMEOUT)));
+            with_memory_limit(MAX_MEMORY_BYTES + 64 * bytes.len(), || {
+                drop(runtime.block_on(wire::receive::<DaemonCall>(&mut &bytes[..], STALL_TIMEOUT)));
             });
         });
     }

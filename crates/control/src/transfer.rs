@@ -1,4 +1,6 @@
-//! Copies files to a daemon: a frame for each file followed by its content, and a last frame without a file.
+//! Transfers files to and from a daemon.
+//!
+//! Each file is sent as a header frame followed by its raw content. A frame without a header ends the transfer.
 
 use std::ffi::OsStr;
 use std::fs::{self, File, FileTimes, Permissions};
@@ -11,227 +13,239 @@ use std::time::{Duration, SystemTime};
 use serde::{Deserialize, Serialize};
 use titan_agent::files::archive::normalize;
 use titan_collections::SortedSet;
-use titan_config::paths::{FILES_OF_OTHERS, folder_of, named};
-use titan_engine::tasks::inputs::Inputs;
-use titan_proto::files::{is_inside, parents, stays_inside};
-use titan_store::{make_file, make_folders};
+use titan_config::paths::{MIRRORED_FILES_DIR, error_with_path, parent_dir};
+use titan_engine::tasks::inputs::RequiredInputs;
+use titan_proto::files::{is_safe_relative_path, is_safe_symlink, parent_dirs};
+use titan_store::{create_private_dir_all, create_private_file};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 
-use crate::wire::{self, PIECE_BYTES, STALL_TIMEOUT, within};
+use crate::wire::{self, CHUNK_BYTES, STALL_TIMEOUT, with_timeout};
 
-/// The directory, in an upload of a batch, for results that the previous manager has not delivered, named by attempt.
-pub(crate) const PARTIAL_RESULTS: &str = "results";
-/// The mode of a directory that an upload only implies.
-const PRIVATE: u32 = 0o700;
+/// The directory in an uploaded batch for results that the previous manager has not delivered. Each file is named after
+/// its attempt.
+pub(crate) const PARTIAL_RESULTS_DIR: &str = "results";
+/// The mode of parent directories that are created implicitly, without a header of their own.
+const PRIVATE_DIR_MODE: u32 = 0o700;
 
-/// Describes a file, directory or link on the wire. Titan 0.2.0 uses the same encoding.
+/// Describes a file, directory or symlink on the wire. Titan 0.2.0 uses the same encoding.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-struct Header {
-    /// The path below the destination directory.
+struct UploadHeader {
+    /// The path relative to the destination directory.
     destination: Vec<u8>,
     mode: u32,
-    /// The modification time, since 1970.
+    /// The modification time, relative to the Unix epoch.
     modified: Duration,
-    kind: Kind,
+    kind: UploadEntryKind,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-enum Kind {
+enum UploadEntryKind {
     File { bytes: u64 },
     Directory,
-    Link { target: Vec<u8> },
+    Symlink { target: Vec<u8> },
 }
 
-/// Something to upload. Two values are equal if the file has not changed in between.
+/// A local file, directory or symlink to upload. Two entries for the same path are equal if its metadata has not
+/// changed.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct Source {
-    header: Header,
+pub(crate) struct UploadEntry {
+    header: UploadHeader,
     path: PathBuf,
 }
 
-impl Source {
+impl UploadEntry {
     fn new(path: PathBuf, destination: &Path) -> io::Result<Self> {
-        let metadata = fs::symlink_metadata(&path).map_err(|error| named(&path, &error))?;
+        let metadata = fs::symlink_metadata(&path).map_err(|error| error_with_path(&path, &error))?;
         let kind = if metadata.is_dir() {
-            Kind::Directory
+            UploadEntryKind::Directory
         } else if metadata.is_symlink() {
-            Kind::Link { target: fs::read_link(&path)?.into_os_string().into_vec() }
+            UploadEntryKind::Symlink { target: fs::read_link(&path)?.into_os_string().into_vec() }
         } else {
-            Kind::File { bytes: metadata.len() }
+            UploadEntryKind::File { bytes: metadata.len() }
         };
         let destination = destination.as_os_str().as_bytes().to_vec();
         let modified = metadata.modified()?.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        Ok(Self { header: Header { destination, mode: metadata.mode() & 0o777, modified, kind }, path })
+        Ok(Self { header: UploadHeader { destination, mode: metadata.mode() & 0o777, modified, kind }, path })
     }
 
-    /// Lists the input files with everything below them, and the directories above inputs and outputs.
-    pub(crate) fn inputs(Inputs { files, output_directories, .. }: &Inputs) -> io::Result<Vec<Self>> {
-        let mut sources = Vec::new();
+    /// Lists the inputs recursively, together with the ancestor directories of all inputs and outputs.
+    pub(crate) fn list_inputs(
+        RequiredInputs { files, output_directories, .. }: &RequiredInputs,
+    ) -> io::Result<Vec<Self>> {
+        let mut entries = Vec::new();
         for path in files {
-            let source = Self::named(path)?;
-            let destination = Path::new(OsStr::from_bytes(&source.header.destination));
-            let contents = if source.header.kind == Kind::Directory {
-                Self::below(&source.path, destination)?
+            let entry = Self::from_user_path(path)?;
+            let destination = Path::new(OsStr::from_bytes(&entry.header.destination));
+            let descendants = if entry.header.kind == UploadEntryKind::Directory {
+                Self::list_tree(&entry.path, destination)?
             } else {
                 Vec::new()
             };
-            sources.extend([source].into_iter().chain(contents));
+            entries.extend([entry].into_iter().chain(descendants));
         }
-        let links = sources.iter().filter(|source| matches!(source.header.kind, Kind::Link { .. }));
-        let links: SortedSet<Vec<u8>> = links.map(|link| link.header.destination.clone()).collect();
-        let innermost =
+        let symlinks = entries.iter().filter(|entry| matches!(entry.header.kind, UploadEntryKind::Symlink { .. }));
+        let symlinks: SortedSet<Vec<u8>> =
+            symlinks.map(|symlink_entry| symlink_entry.header.destination.clone()).collect();
+        let leaf_dirs =
             files.iter().filter_map(|path| path.parent()).chain(output_directories.iter().map(PathBuf::as_path));
         let mut directories = SortedSet::new();
-        directories.extend(innermost.flat_map(Path::ancestors).filter(|path| path.file_name().is_some()));
+        directories.extend(leaf_dirs.flat_map(Path::ancestors).filter(|path| path.file_name().is_some()));
         for directory in directories {
-            let source = Self::named(directory)?;
-            let destination = &source.header.destination[..];
-            if !parents(destination).chain([destination]).any(|above| links.contains(above)) {
-                sources.push(source);
+            let entry = Self::from_user_path(directory)?;
+            let destination = &entry.header.destination[..];
+            if !parent_dirs(destination).chain([destination]).any(|ancestor| symlinks.contains(ancestor)) {
+                entries.push(entry);
             }
         }
-        Ok(sources)
+        Ok(entries)
     }
 
-    /// Describes what is at an absolute path that the user has named. A link there stands for its target.
-    fn named(path: &Path) -> io::Result<Self> {
-        let target = fs::canonicalize(path).map_err(|error| named(path, &error))?;
-        // The copy has directories in place of those links, so `..` only removes a name there.
+    /// Creates the entry for an absolute path that the user specified. Symlinks in the path are followed.
+    fn from_user_path(path: &Path) -> io::Result<Self> {
+        let target = fs::canonicalize(path).map_err(|error| error_with_path(path, &error))?;
+        // In the uploaded copy, those symlinks become plain directories, so `..` is resolved lexically there. Reject
+        // the path if that would change the file that it refers to.
         let normalized = normalize(path);
-        if normalized != path && fs::canonicalize(&normalized).is_ok_and(|other| other != target) {
-            let problem = format!("'..' after a symlink is ambiguous in a detached batch; use {}", target.display());
-            return Err(named(path, &io::Error::other(problem)));
+        if normalized != path && fs::canonicalize(&normalized).is_ok_and(|resolved| resolved != target) {
+            let message = format!("'..' after a symlink is ambiguous in a detached batch; use {}", target.display());
+            return Err(error_with_path(path, &io::Error::other(message)));
         }
-        Self::new(target, &Path::new(FILES_OF_OTHERS).join(normalized.strip_prefix("/").unwrap_or(&normalized)))
+        Self::new(target, &Path::new(MIRRORED_FILES_DIR).join(normalized.strip_prefix("/").unwrap_or(&normalized)))
     }
 
-    /// Lists everything below a directory.
-    pub(crate) fn below(directory: &Path, destination: &Path) -> io::Result<Vec<Self>> {
-        let mut sources = Vec::new();
-        let mut directories = vec![directory.to_owned()];
-        while let Some(next) = directories.pop() {
-            for entry in fs::read_dir(&next).map_err(|error| named(&next, &error))? {
-                let path = entry?.path();
-                let source = Self::new(path.clone(), &destination.join(path.strip_prefix(directory).unwrap_or(&path)))?;
-                directories.extend((source.header.kind == Kind::Directory).then_some(path));
-                sources.push(source);
+    /// Lists the contents of `directory` recursively, for upload to `destination`.
+    pub(crate) fn list_tree(directory: &Path, destination: &Path) -> io::Result<Vec<Self>> {
+        let mut entries = Vec::new();
+        let mut pending_dirs = vec![directory.to_owned()];
+        while let Some(current_dir) = pending_dirs.pop() {
+            for dir_entry in fs::read_dir(&current_dir).map_err(|error| error_with_path(&current_dir, &error))? {
+                let path = dir_entry?.path();
+                let upload_entry =
+                    Self::new(path.clone(), &destination.join(path.strip_prefix(directory).unwrap_or(&path)))?;
+                pending_dirs.extend((upload_entry.header.kind == UploadEntryKind::Directory).then_some(path));
+                entries.push(upload_entry);
             }
         }
-        Ok(sources)
+        Ok(entries)
     }
 
-    pub(crate) fn bytes(&self) -> u64 {
-        if let Kind::File { bytes } = self.header.kind { bytes } else { 0 }
+    pub(crate) fn size_bytes(&self) -> u64 {
+        if let UploadEntryKind::File { bytes } = self.header.kind { bytes } else { 0 }
     }
 }
 
-pub(crate) async fn send(to: &mut (impl AsyncWrite + Unpin + ?Sized), sources: &[Source]) -> io::Result<()> {
-    let mut buffer = vec![0; PIECE_BYTES];
-    for source in sources {
-        wire::send(to, &Some(&source.header)).await?;
-        // An empty file is not opened: it may be a FIFO.
-        let Kind::File { bytes: mut left @ 1.. } = source.header.kind else { continue };
-        let mut file = File::open(&source.path).map_err(|error| named(&source.path, &error))?;
-        while left > 0 {
-            let piece = &mut buffer[..left.min(PIECE_BYTES as u64) as usize];
-            file.read_exact(piece).map_err(|error| match error.kind() {
+pub(crate) async fn send(writer: &mut (impl AsyncWrite + Unpin + ?Sized), entries: &[UploadEntry]) -> io::Result<()> {
+    let mut buffer = vec![0; CHUNK_BYTES];
+    for entry in entries {
+        wire::send(writer, &Some(&entry.header)).await?;
+        // Do not open an empty file: it may be a FIFO, which would block.
+        let UploadEntryKind::File { bytes: mut remaining_bytes @ 1.. } = entry.header.kind else { continue };
+        let mut file = File::open(&entry.path).map_err(|error| error_with_path(&entry.path, &error))?;
+        while remaining_bytes > 0 {
+            let chunk = &mut buffer[..remaining_bytes.min(CHUNK_BYTES as u64) as usize];
+            file.read_exact(chunk).map_err(|error| match error.kind() {
                 io::ErrorKind::UnexpectedEof => {
-                    named(&source.path, &io::Error::other("the file was truncated during upload"))
+                    error_with_path(&entry.path, &io::Error::other("the file was truncated during upload"))
                 }
-                _ => named(&source.path, &error),
+                _ => error_with_path(&entry.path, &error),
             })?;
-            wire::send_raw(to, piece).await?;
-            left -= piece.len() as u64;
+            wire::send_raw(writer, chunk).await?;
+            remaining_bytes -= chunk.len() as u64;
         }
     }
-    wire::send(to, &None::<Header>).await
+    wire::send(writer, &None::<UploadHeader>).await
 }
 
-/// Receives files into a directory, without syncing them.
+/// Receives files into `directory`, without syncing them.
 ///
-/// The outer error is one of the connection. After an inner one, the rest is still read, so that the sender hears of it.
+/// The outer error is a connection error, and the inner error is a failure to store a file. After an inner error, the
+/// rest of the transfer is still read, so that the error can be reported to the sender.
 pub(crate) async fn receive(
-    from: &mut (impl AsyncRead + Unpin + ?Sized),
+    reader: &mut (impl AsyncRead + Unpin + ?Sized),
     directory: &Path,
 ) -> io::Result<io::Result<()>> {
-    let mut stored = make_folders(directory);
-    let mut buffer = vec![0; PIECE_BYTES];
-    let mut directories = Vec::new();
-    while let Some(header) = wire::receive::<Option<Header>>(from, STALL_TIMEOUT).await? {
-        let mut file = stored.and_then(|()| create(directory, &header));
-        let mut left = if let Kind::File { bytes } = header.kind { bytes } else { 0 };
-        while left > 0 {
-            let piece = &mut buffer[..left.min(PIECE_BYTES as u64) as usize];
-            within(STALL_TIMEOUT, from.read_exact(piece)).await?;
-            file = file.and_then(|file| file.as_ref().map_or(Ok(()), |mut file| file.write_all(piece)).map(|()| file));
-            left -= piece.len() as u64;
+    let mut write_result = create_private_dir_all(directory);
+    let mut buffer = vec![0; CHUNK_BYTES];
+    let mut dir_headers = Vec::new();
+    while let Some(header) = wire::receive::<Option<UploadHeader>>(reader, STALL_TIMEOUT).await? {
+        let mut file = write_result.and_then(|()| create_entry(directory, &header));
+        let mut remaining_bytes = if let UploadEntryKind::File { bytes } = header.kind { bytes } else { 0 };
+        while remaining_bytes > 0 {
+            let chunk = &mut buffer[..remaining_bytes.min(CHUNK_BYTES as u64) as usize];
+            with_timeout(STALL_TIMEOUT, reader.read_exact(chunk)).await?;
+            file = file.and_then(|file| file.as_ref().map_or(Ok(()), |mut file| file.write_all(chunk)).map(|()| file));
+            remaining_bytes -= chunk.len() as u64;
         }
-        stored = file.and_then(|file| file.map_or(Ok(()), |file| set_metadata(&file, &header)));
-        directories.extend((header.kind == Kind::Directory).then_some(header));
+        write_result = file.and_then(|file| file.map_or(Ok(()), |file| set_metadata(&file, &header)));
+        dir_headers.extend((header.kind == UploadEntryKind::Directory).then_some(header));
     }
-    Ok(stored.and_then(|()| finish_directories(directory, &directories)))
+    Ok(write_result.and_then(|()| set_directory_metadata(directory, &dir_headers)))
 }
 
-/// Creates a directory, a link, or an empty file, which it returns.
-fn create(directory: &Path, header: &Header) -> io::Result<Option<File>> {
-    // A link out of the directory would take later files with it.
-    let escapes = matches!(&header.kind, Kind::Link { target } if !stays_inside(&header.destination, target));
-    let is_below_link = || {
+/// Creates the directory, symlink or empty file that `header` describes. Returns the open file if it is a regular file.
+fn create_entry(directory: &Path, header: &UploadHeader) -> io::Result<Option<File>> {
+    // A symlink that points outside the directory would let later files be written outside it too.
+    let escapes_destination =
+        matches!(&header.kind, UploadEntryKind::Symlink { target } if !is_safe_symlink(&header.destination, target));
+    let has_symlink_parent = || {
         let parents = Path::new(OsStr::from_bytes(&header.destination)).ancestors().skip(1);
         parents.filter(|parent| *parent != "").any(|parent| directory.join(parent).is_symlink())
     };
-    if !is_inside(&header.destination) || escapes || is_below_link() {
+    if !is_safe_relative_path(&header.destination) || escapes_destination || has_symlink_parent() {
         return Err(io::Error::other("received a file path outside the destination directory"));
     }
     let path = directory.join(OsStr::from_bytes(&header.destination));
-    make_folders(folder_of(&path))?;
+    create_private_dir_all(parent_dir(&path))?;
     match &header.kind {
-        Kind::Directory => make_folders(&path).map(|()| None),
-        // Overlapping inputs name a link twice.
-        Kind::Link { .. } if path.is_symlink() => Ok(None),
-        Kind::Link { target } => symlink(OsStr::from_bytes(target), &path).map(|()| None),
-        Kind::File { .. } => {
+        UploadEntryKind::Directory => create_private_dir_all(&path).map(|()| None),
+        // Overlapping inputs can list the same symlink twice.
+        UploadEntryKind::Symlink { .. } if path.is_symlink() => Ok(None),
+        UploadEntryKind::Symlink { target } => symlink(OsStr::from_bytes(target), &path).map(|()| None),
+        UploadEntryKind::File { .. } => {
             // An earlier copy may be read-only.
             let _ = fs::remove_file(&path);
-            make_file(&path).map(Some)
+            create_private_file(&path).map(Some)
         }
     }
 }
 
-fn set_metadata(file: &File, header: &Header) -> io::Result<()> {
+fn set_metadata(file: &File, header: &UploadHeader) -> io::Result<()> {
     let modified = SystemTime::UNIX_EPOCH.checked_add(header.modified).ok_or(io::ErrorKind::InvalidData)?;
     file.set_times(FileTimes::new().set_modified(modified))?;
-    let required = if header.kind == Kind::Directory { PRIVATE } else { 0o400 };
-    file.set_permissions(Permissions::from_mode(header.mode & 0o777 | required))
+    let required_bits = if header.kind == UploadEntryKind::Directory { PRIVATE_DIR_MODE } else { 0o400 };
+    file.set_permissions(Permissions::from_mode(header.mode & 0o777 | required_bits))
 }
 
-/// Sets the modes and times of directories, once their contents are complete.
-fn finish_directories(root: &Path, headers: &[Header]) -> io::Result<()> {
-    headers.iter().try_for_each(|it| set_metadata(&File::open(root.join(OsStr::from_bytes(&it.destination)))?, it))
+/// Sets the modes and modification times of directories. Call this after their contents have been written.
+fn set_directory_metadata(root: &Path, headers: &[UploadHeader]) -> io::Result<()> {
+    headers
+        .iter()
+        .try_for_each(|header| set_metadata(&File::open(root.join(OsStr::from_bytes(&header.destination)))?, header))
 }
 
-/// Gives `to` a hard link to each file below `from`, replacing any other file of that name. Returns the paths that changed.
+/// Hard-links every file under `from` into `to`, replacing existing files of the same name. Returns the paths that
+/// changed.
 pub(crate) fn link_tree(from: &Path, to: &Path) -> io::Result<Vec<PathBuf>> {
     let inode = |path: &Path| fs::symlink_metadata(path).map(|metadata| (metadata.dev(), metadata.ino())).ok();
-    let mut changed = Vec::new();
-    let temporary = to.join(".link");
-    let mut directories = Vec::new();
-    make_folders(to)?;
-    for Source { header, path } in Source::below(from, to)? {
+    let mut changed_paths = Vec::new();
+    let temp_path = to.join(".link");
+    let mut dir_headers = Vec::new();
+    create_private_dir_all(to)?;
+    for UploadEntry { header, path } in UploadEntry::list_tree(from, to)? {
         let destination = PathBuf::from(OsStr::from_bytes(&header.destination));
-        if header.kind == Kind::Directory {
-            directories.extend((header.mode != PRIVATE || !destination.exists()).then_some(header));
-            make_folders(&destination)?;
+        if header.kind == UploadEntryKind::Directory {
+            dir_headers.extend((header.mode != PRIVATE_DIR_MODE || !destination.exists()).then_some(header));
+            create_private_dir_all(&destination)?;
         } else if inode(&path) != inode(&destination) {
-            let _ = fs::remove_file(&temporary);
-            fs::hard_link(&path, &temporary).or_else(|_| fs::copy(&path, &temporary).map(drop))?;
-            fs::rename(&temporary, &destination)?;
+            let _ = fs::remove_file(&temp_path);
+            fs::hard_link(&path, &temp_path).or_else(|_| fs::copy(&path, &temp_path).map(drop))?;
+            fs::rename(&temp_path, &destination)?;
         } else {
             continue;
         }
-        changed.push(destination);
+        changed_paths.push(destination);
     }
-    finish_directories(Path::new(""), &directories).map(|()| changed)
+    set_directory_metadata(Path::new(""), &dir_headers).map(|()| changed_paths)
 }
 
 #[cfg(test)]

@@ -1,26 +1,26 @@
-//! The exit codes of Titan's commands, which are also stored with a finished batch.
+//! Exit codes of Titan's commands. A finished batch also stores its exit code.
 
 use titan_config::ErrorKind;
-use titan_store::ending::Ending;
+use titan_store::shutdown::ShutdownReason;
 
 /// All tasks completed, or there was nothing to do.
 pub const SUCCESS: u8 = 0;
-/// Some tasks failed or were cancelled. For `titan hosts`: only some hosts are usable.
+/// Some tasks failed or were cancelled. For `titan hosts`, some hosts are unusable.
 pub const TASKS_FAILED: u8 = 1;
 /// Invalid arguments, configuration or input.
 pub const USAGE: u8 = 2;
-/// No usable worker, or fewer than `min_workers`.
+/// No worker is usable, or there are fewer than `min_workers`.
 pub const NO_WORKERS: u8 = 3;
 /// A local write failed.
 pub const CANNOT_WRITE: u8 = 4;
 /// A bug in Titan.
 pub const BUG: u8 = 70;
-/// Added to the number of the signal that stopped a command.
+/// Base of the exit code after a signal. The signal number is added to it.
 pub const SIGNAL: u8 = 128;
-/// The reader of stdout has exited.
+/// The process that read stdout has closed the pipe.
 pub const BROKEN_PIPE: u8 = 141;
 
-pub fn of_error(kind: ErrorKind) -> u8 {
+pub fn for_error(kind: ErrorKind) -> u8 {
     match kind {
         ErrorKind::Usage => USAGE,
         ErrorKind::Local => CANNOT_WRITE,
@@ -28,10 +28,10 @@ pub fn of_error(kind: ErrorKind) -> u8 {
     }
 }
 
-pub fn of_ending(ending: Ending) -> u8 {
-    match ending.signal() {
+pub fn for_shutdown(reason: ShutdownReason) -> u8 {
+    match reason.signal() {
         Some(signal) => SIGNAL + signal.as_raw() as u8,
-        None if ending == Ending::Bug => BUG,
+        None if reason == ShutdownReason::Bug => BUG,
         None => TASKS_FAILED,
     }
 }

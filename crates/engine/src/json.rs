@@ -1,15 +1,15 @@
-//! JSON lines: every object says which version of the schema it follows and what it is.
+//! Formats JSON Lines output. Every object is tagged with the schema version and its type.
 
 use serde_json::{Map, Value};
 
-/// Version of the schema in docs/reference/json.md. Keys are only ever added within it.
-const VERSION: u32 = 1;
+/// Version of the schema in `docs/reference/json.md`. Within a version, keys may be added but never removed or changed.
+const SCHEMA_VERSION: u32 = 1;
 
-/// Writes one object on one line, its version and type first.
-pub fn line(kind: &str, body: Value) -> String {
+/// Adds the schema version and the type to `body`, and serializes it as a single line.
+pub fn format_line(object_type: &str, body: Value) -> String {
     let mut object = Map::new();
-    object.insert("titan".to_owned(), VERSION.into());
-    object.insert("type".to_owned(), kind.into());
+    object.insert("titan".to_owned(), SCHEMA_VERSION.into());
+    object.insert("type".to_owned(), object_type.into());
     if let Value::Object(body) = body {
         object.extend(body);
     }
@@ -19,7 +19,7 @@ pub fn line(kind: &str, body: Value) -> String {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn an_object_says_what_it_is() {
-        assert_eq!(super::line("x", serde_json::json!({"a": 1})), r#"{"a":1,"titan":1,"type":"x"}"#);
+    fn line_includes_schema_version_and_type() {
+        assert_eq!(super::format_line("x", serde_json::json!({"a": 1})), r#"{"a":1,"titan":1,"type":"x"}"#);
     }
 }

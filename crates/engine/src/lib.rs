@@ -1,45 +1,53 @@
-//! Runs a batch and prints nothing. This crate is internal and may change in any release.
+//! The engine that runs a batch. It has no user interface of its own. This crate is internal and may change in any
+//! release.
 //!
 //! # Layout
-//! - [`run`]: restores a batch from its log, and assembles what runs it. [`driver`]: connects the manager to hosts, the log and the sinks.
-//! - [`tasks`]: generates the tasks of each job. [`sinks`]: deliver their results. [`image_format`]: converts a kernel's PNG.
-//! - [`outcome`], [`exit_code`], [`summary`]: how a run ended. [`on_finish`]: the command that receives the summary.
-//! - [`tally`]: counts for progress displays. [`json`]: the envelope of JSON output. [`runtime`]: the async runtime.
+//! - [`run`]: restores a batch from its journal, and sets up the driver and the sinks.
+//! - [`driver`]: connects the manager to the hosts, the journal and the sinks.
+//! - [`tasks`]: generates the tasks of each job.
+//! - [`sinks`]: delivers the results of tasks. [`image_format`]: converts a kernel's PNG output to other formats.
+//! - [`outcome`], [`exit_code`], [`summary`]: describe how a run ended. [`on_finish`]: runs the `--on-finish` command.
+//! - [`tally`]: statistics for progress displays. [`json`]: JSON Lines output. [`runtime`]: the Tokio runtime.
 //!
 //! # Recovery
-//! Resume, detach and failover share one path: restore the state from the log, commit a higher *epoch*, then connect to the agents. The
-//! order matters, because a manager stops attempts that it does not know. An adopted attempt continues its output where the spool ends.
-//! A running agent of another build is adopted if its protocol is the same and the batch has no kernels.
+//! Resume, detach and failover share one code path: restore the state from the journal, commit a higher *epoch*, then
+//! connect to the agents. The order matters, because a manager stops any attempt that it does not recognize.
 //!
-//! | State | Source |
+//! An adopted attempt resumes sending its output from the end of the data in the spool. A running agent from another
+//! build is adopted if it has the same protocol version and the batch has no kernels.
+//!
+//! | State | Recovered from |
 //! |---|---|
-//! | Tasks, values, outcomes, user's changes, added hosts, service versions | Their log entries |
-//! | Retry counters and waits, start times, a triggered halt; readiness, updates and shutdown of services | The manager's `Saved` records |
-//! | Quarantines, hosts that cannot run a task or job | `Saved` records. `titan resume` drops them, since the user may have fixed the hosts |
-//! | `--delay` gap, task durations, queues, dependencies, drains, counts | Derived from the above |
-//! | Workers, running attempts, allocations, host liveness | Reported by agents, Slurm and Kubernetes. Timeouts for hosts start again |
-//! | Warnings, kept files, notes on outputs | Log entries. Agents repeat theirs until the attempt is acknowledged |
-//! | Output files in place, delivered results | `Placed` and `Told` entries |
-//! | Partly printed results | The cursor file |
+//! | Tasks, values, outcomes, control commands, added hosts, service versions | Their journal entries |
+//! | Retry counters and delays, start times, a triggered halt; readiness, updates and shutdown of services | The manager's `SavedState` records |
+//! | Quarantines, hosts that are excluded for a task or job | `SavedState` records. `titan resume` discards these, because the user may have fixed the hosts |
+//! | The `--delay` timer, task durations, queues, dependencies, drains, counts | Derived from the state above |
+//! | Workers, running attempts, allocations, host liveness | Reports from agents, Slurm and Kubernetes. Host timeouts restart |
+//! | Warnings, retained files, notes on outputs | Journal entries. An agent also resends them until the attempt is acknowledged |
+//! | Committed output files, delivered results | `FilesCommitted` and `TaskReported` entries |
+//! | Partially printed results | The cursor file |
 //! | `-k` order, backpressure, a kernel's output file | Derived from the undelivered results in the spool |
-//! | Staged inputs, unacknowledged requests, an uncommitted handover | Dropped; the manager or the client repeats them |
+//! | Staged inputs, unacknowledged requests, an uncommitted handover | Not recovered; the manager or the client retries them |
 //!
 //! # Output
-//! - The printer never blocks in a write to a pipe, and records each write in the cursor file. That file is preallocated and not part of
-//!   the log, so it works on a full disk.
-//! - Backpressure derives from the unprinted results. With `-k`, the tasks that the output waits for may always start.
-//! - A cancelled batch with unprinted results keeps its spool. Its log has the request to cancel, so a resume only delivers them.
-//! - For `--line-buffer`, the driver slows the connections down. Stopping them would let the leases expire.
+//! - The printer never blocks while writing to a pipe, and records each write in the cursor file. The cursor file is
+//!   preallocated and separate from the journal, so it can be updated on a full disk.
+//! - Backpressure depends on the unprinted results. With `-k`, a task that the output is waiting for may always start.
+//! - A cancelled batch retains its spool if it has unprinted results. Its journal contains the cancel request, so a
+//!   resume delivers those results without running any tasks.
+//! - With `--line-buffer`, the driver throttles the connections instead of pausing them, which would let leases expire.
 //!
 //! # Split inputs
-//! - A chunk is a byte range, and the log has only its offsets. Splitting skips to each boundary, unless records are counted or are CSV rows.
-//! - `--pipe` saves its stream in one sparse file, and punches holes where tasks have completed. From there on it works like
-//!   `--pipepart`. The number of chunks that wait for a worker is limited, which blocks the producer.
-//! - A chunk travels as an input file, except that a local agent reads the range itself.
-//! - A job of a batch file has a fixed number of chunks, so it is an ordinary array, although its file may not exist yet.
+//! - A chunk is a byte range of the input, and the journal stores only its offsets. Splitting seeks directly to each
+//!   boundary, unless it must count records or parse CSV rows.
+//! - `--pipe` saves its stream to one sparse file, which is then split as for `--pipepart`. The ranges of completed
+//!   tasks are freed by punching holes. A limit on the number of queued chunks applies backpressure to the producer.
+//! - A chunk is sent to a remote agent as an input file. A local agent reads the range directly.
+//! - A job in a batch file has a fixed number of chunks, so it is an ordinary task array even if its input file does
+//!   not exist yet.
 
 #![forbid(unsafe_code)]
-#![expect(missing_docs, reason = "an internal crate: names that explain themselves have no comment")]
+#![expect(missing_docs, reason = "self-explanatory items of this internal crate need no doc comment")]
 #![expect(
     rustdoc::private_intra_doc_links,
     reason = "module overviews link to private files, which keeps the links checked"

@@ -1,4 +1,4 @@
-//! Runs the command of `--on-finish`.
+//! Runs the `--on-finish` command.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -19,29 +19,29 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 #[error("the --on-finish command failed: {0}")]
 pub struct OnFinishError(#[source] io::Error);
 
-/// Runs a shell command in a directory, with a line of JSON on its stdin.
-pub async fn run(command: &str, directory: &Path, summary: &str) -> Result<(), OnFinishError> {
-    run_within(TIMEOUT, command, directory, summary).await.map_err(OnFinishError)
+/// Runs a shell command in `directory`, and writes the batch's summary to its stdin as one line.
+pub async fn run(command: &str, directory: &Path, summary_json: &str) -> Result<(), OnFinishError> {
+    run_with_timeout(TIMEOUT, command, directory, summary_json).await.map_err(OnFinishError)
 }
 
-async fn run_within(limit: Duration, command: &str, directory: &Path, summary: &str) -> io::Result<()> {
-    // Stdout belongs to the tasks.
+async fn run_with_timeout(time_limit: Duration, command: &str, directory: &Path, summary_json: &str) -> io::Result<()> {
+    // Redirect the command's stdout to stderr, because Titan's stdout is reserved for task output.
     let stdout = io::stderr().as_fd().try_clone_to_owned()?;
     let mut shell = Command::new("sh");
     shell.args(["-c", command]).current_dir(directory).stdin(Stdio::piped()).stdout(stdout).process_group(0);
     let mut child = shell.spawn()?;
-    let mut stdin = child.stdin.take().expect("it is piped");
-    let group = child.id().and_then(|id| Pid::from_raw(id as i32));
-    let exited = async {
-        // The command need not read its input.
-        let _ = stdin.write_all(format!("{summary}\n").as_bytes()).await;
+    let mut stdin = child.stdin.take().expect("stdin is piped");
+    let group_id = child.id().and_then(|id| Pid::from_raw(id as i32));
+    let wait_for_exit = async {
+        // Ignore write errors, because the command is not required to read its stdin.
+        let _ = stdin.write_all(format!("{summary_json}\n").as_bytes()).await;
         drop(stdin);
         child.wait().await
     };
-    let Ok(status) = timeout(limit, exited).await else {
-        let _ = group.map(|group| kill_process_group(group, Signal::KILL));
+    let Ok(status) = timeout(time_limit, wait_for_exit).await else {
+        let _ = group_id.map(|group_id| kill_process_group(group_id, Signal::KILL));
         child.wait().await?;
-        return Err(io::Error::other(format!("it was killed after {}", human_duration(limit))));
+        return Err(io::Error::other(format!("it was killed after {}", human_duration(time_limit))));
     };
     status.and_then(|status| if status.success() { Ok(()) } else { Err(io::Error::other(status.to_string())) })
 }
@@ -51,9 +51,10 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_command_that_neither_reads_nor_exits_is_killed() {
-        let summary = "x".repeat(1 << 20);
-        let error = run_within(Duration::from_millis(50), "sleep 600", Path::new("/"), &summary).await.unwrap_err();
+    async fn kills_command_that_neither_reads_stdin_nor_exits() {
+        let summary_json = "x".repeat(1 << 20);
+        let error =
+            run_with_timeout(Duration::from_millis(50), "sleep 600", Path::new("/"), &summary_json).await.unwrap_err();
         assert!(error.to_string().starts_with("it was killed after"), "{error}");
     }
 }

@@ -1,73 +1,73 @@
 //! The outcome of a batch, which determines its exit code and its stored state.
 //!
-//! The command line, the Rust API and the leader of a detached batch all decide here.
+//! The CLI, the Rust API and the leader of a detached batch all use this module, so they agree on the outcome.
 
 use std::io;
 
-use titan_manager::{End, Verdict};
-use titan_store::dir::Conclusion;
-use titan_store::ended::BatchState;
-use titan_store::ending::Ending;
+use titan_manager::{BatchCompletion, FinishReason};
+use titan_store::dir::BatchExit;
+use titan_store::end_marker::BatchLifecycle;
+use titan_store::shutdown::ShutdownReason;
 
-use crate::driver::{Disposition, Ended};
+use crate::driver::{BatchDisposition, RunReport};
 use crate::exit_code;
 
 /// How a run of a batch ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BatchOutcome {
-    /// All tasks completed, or `--halt` counted a success.
+    /// All tasks completed, or the `--halt` condition for success was met.
     Completed,
     /// Some tasks failed or were cancelled.
     TasksFailed,
-    /// The batch was cancelled permanently before all of its work was done.
+    /// The batch was cancelled permanently before all of its tasks had completed.
     Cancelled,
-    /// All tasks completed, but the values of further ones could not be read.
+    /// All existing tasks completed, but the remaining input values could not be read.
     InvalidValues,
     NoWorkers,
     /// Some tasks failed because their results could not be written locally.
     ResultsNotWritten,
     /// A local write error stopped the batch.
     WriteFailed,
-    /// The reader of stdout has exited.
+    /// The process that read stdout has closed the pipe.
     BrokenPipe,
     /// A signal or a bug stopped the batch.
-    Interrupted(Ending),
+    Interrupted(ShutdownReason),
     /// The batch continues on its hosts.
     Detached,
 }
 
 impl BatchOutcome {
-    pub fn of(ended: &Ended) -> Self {
-        if ended.disposition == Disposition::Detached {
+    pub fn from_report(report: &RunReport) -> Self {
+        if report.disposition == BatchDisposition::Detached {
             return Self::Detached;
         }
-        match (ended.local_error(), ended.ending, ended.verdict) {
+        match (report.local_error(), report.shutdown_reason, report.completion) {
             (Some(error), ..) if error.kind() == io::ErrorKind::BrokenPipe => Self::BrokenPipe,
             (Some(_), ..) => Self::WriteFailed,
-            (None, Some(Ending::Dropped), _) => Self::Cancelled,
-            (None, Some(ending), _) => Self::Interrupted(ending),
+            (None, Some(ShutdownReason::Dropped), _) => Self::Cancelled,
+            (None, Some(reason), _) => Self::Interrupted(reason),
             (None, None, None) => Self::TasksFailed,
-            (None, None, Some(verdict)) => {
-                let has_failures = verdict.failed > 0 || verdict.end == End::Halted(false);
-                match Self::of_verdict(verdict) {
+            (None, None, Some(completion)) => {
+                let has_failures = completion.failed > 0 || completion.reason == FinishReason::Halted(false);
+                match Self::from_completion(completion) {
                     Self::NoWorkers => Self::NoWorkers,
-                    _ if ended.unwritten.is_some() && has_failures => Self::ResultsNotWritten,
-                    Self::Completed if ended.feed_error.is_some() => Self::InvalidValues,
-                    // The values that were not read yet have no tasks that could count as cancelled.
-                    Self::Completed if ended.is_cancelled() && ended.is_open => Self::Cancelled,
+                    _ if report.task_write_error.is_some() && has_failures => Self::ResultsNotWritten,
+                    Self::Completed if report.feed_error.is_some() => Self::InvalidValues,
+                    // Unread values never became tasks, so they are missing from the count of cancelled tasks.
+                    Self::Completed if report.is_cancelled() && report.has_open_jobs => Self::Cancelled,
                     outcome => outcome,
                 }
             }
         }
     }
 
-    /// Returns the outcome that the tasks alone determine.
-    pub fn of_verdict(verdict: Verdict) -> Self {
-        match verdict.end {
-            End::NoWorkers => Self::NoWorkers,
-            End::Halted(true) => Self::Completed,
-            _ if verdict.failed + verdict.cancelled == 0 => Self::Completed,
-            End::Cancelled => Self::Cancelled,
+    /// Returns the outcome based only on the manager's result, ignoring signals and local errors.
+    pub fn from_completion(completion: BatchCompletion) -> Self {
+        match completion.reason {
+            FinishReason::NoWorkers => Self::NoWorkers,
+            FinishReason::Halted(true) => Self::Completed,
+            _ if completion.failed + completion.cancelled == 0 => Self::Completed,
+            FinishReason::Cancelled => Self::Cancelled,
             _ => Self::TasksFailed,
         }
     }
@@ -75,95 +75,128 @@ impl BatchOutcome {
     pub fn exit_code(self) -> u8 {
         match self {
             Self::Completed => exit_code::SUCCESS,
-            // After a detach, a script must not continue with partial results.
+            // A detach exits with a failure code, so that a script does not continue with partial results.
             Self::TasksFailed | Self::Cancelled | Self::Detached => exit_code::TASKS_FAILED,
             Self::InvalidValues => exit_code::USAGE,
             Self::NoWorkers => exit_code::NO_WORKERS,
             Self::ResultsNotWritten | Self::WriteFailed => exit_code::CANNOT_WRITE,
             Self::BrokenPipe => exit_code::BROKEN_PIPE,
-            Self::Interrupted(ending) => exit_code::of_ending(ending),
+            Self::Interrupted(reason) => exit_code::for_shutdown(reason),
         }
     }
 }
 
-/// Returns what to record about a run, or `None` if only its log may be trusted, as after a write error or a bug.
+/// Returns the exit record to store for a run. Returns `None` if only the journal can be trusted, as after a write
+/// error or a bug.
 ///
-/// `never_started` means that no host has ever been usable, and that waiting would not change that. Such a batch is final, so that
-/// `titan resume` does not choose it by default.
-pub fn conclusion(ended: &Ended, never_started: bool) -> Option<Conclusion> {
-    let outcome = BatchOutcome::of(ended);
-    let verdict = ended.verdict.filter(|_| ended.write_error.is_none())?;
+/// `never_started` means that no host has ever been usable, and that waiting would not help. The batch is then marked
+/// as final, so that `titan resume` does not select it by default.
+pub fn exit_record(report: &RunReport, never_started: bool) -> Option<BatchExit> {
+    let outcome = BatchOutcome::from_report(report);
+    let completion = report.completion.filter(|_| report.write_error.is_none())?;
     let is_resumable = match outcome {
-        BatchOutcome::Detached | BatchOutcome::Interrupted(Ending::Bug) => return None,
+        BatchOutcome::Detached | BatchOutcome::Interrupted(ShutdownReason::Bug) => return None,
         BatchOutcome::Interrupted(_) | BatchOutcome::WriteFailed | BatchOutcome::BrokenPipe => true,
-        _ if ended.feed_error.is_some() => true,
+        _ if report.feed_error.is_some() => true,
         BatchOutcome::NoWorkers => !never_started,
         _ => false,
     };
     let state = match outcome {
-        BatchOutcome::Completed => BatchState::Completed,
-        _ if ended.is_cancelled() => BatchState::Cancelled,
-        _ => BatchState::Failed,
+        BatchOutcome::Completed => BatchLifecycle::Completed,
+        _ if report.is_cancelled() => BatchLifecycle::Cancelled,
+        _ => BatchLifecycle::Failed,
     };
-    let is_final = ended.is_cancelled() || !is_resumable;
-    Some(Conclusion { verdict, exit_code: outcome.exit_code(), is_final, state, ended_at_ms: ended.at_ms })
+    let is_final = report.is_cancelled() || !is_resumable;
+    Some(BatchExit { completion, exit_code: outcome.exit_code(), is_final, state, ended_at_ms: report.finished_at_ms })
 }
 
 #[cfg(test)]
 mod tests {
-    use BatchState::{Cancelled, Completed, Failed};
+    use BatchLifecycle::{Cancelled, Completed, Failed};
 
     use super::*;
 
     const FINAL: bool = true;
     const RESUMABLE: bool = false;
+    const NEVER_STARTED: bool = true;
+    const STARTED: bool = false;
 
-    fn ended(end: End, failed: u64, cancelled: u64) -> Ended {
-        Ended { verdict: Some(Verdict { end, completed: 1, failed, cancelled }), ..Ended::default() }
-    }
-
-    fn recorded(ended: &Ended, never_started: bool) -> Option<(u8, BatchState, bool)> {
-        conclusion(ended, never_started).map(|it| (it.exit_code, it.state, it.is_final))
-    }
-
-    #[test]
-    fn each_end_records_its_documented_exit_code_and_state() {
-        let full = || io::Error::from(io::ErrorKind::StorageFull);
-        let cancelled = |tasks| Ended { disposition: Disposition::Cancelled, ..ended(End::Cancelled, 0, tasks) };
-        let stopped = |ending| Ended { ending: Some(ending), ..ended(End::Cancelled, 0, 1) };
-        let cases = [
-            (ended(End::Done, 0, 0), (0, Completed, FINAL)),
-            (ended(End::Done, 1, 0), (1, Failed, FINAL)),
-            (ended(End::Halted(true), 1, 5), (0, Completed, FINAL)),
-            (ended(End::Halted(false), 1, 5), (1, Failed, FINAL)),
-            (ended(End::NoWorkers, 0, 0), (3, Failed, RESUMABLE)),
-            (cancelled(2), (1, Cancelled, FINAL)),
-            (cancelled(0), (0, Completed, FINAL)),
-            (Ended { is_open: true, ..cancelled(0) }, (1, Cancelled, FINAL)),
-            (Ended { ending: Some(Ending::Terminate), ..cancelled(2) }, (143, Cancelled, FINAL)),
-            (stopped(Ending::Interrupt), (130, Failed, RESUMABLE)),
-            (stopped(Ending::Dropped), (1, Cancelled, FINAL)),
-            (Ended { feed_error: Some(String::new()), ..ended(End::Done, 0, 0) }, (2, Failed, RESUMABLE)),
-            (Ended { feed_error: Some(String::new()), ..ended(End::Done, 1, 0) }, (1, Failed, RESUMABLE)),
-            (Ended { unwritten: Some(full()), ..ended(End::Done, 1, 0) }, (4, Failed, FINAL)),
-            (Ended { files: Err(full()), ..ended(End::Done, 0, 0) }, (4, Failed, RESUMABLE)),
-        ];
-        for (ended, expected) in cases {
-            assert_eq!(recorded(&ended, false), Some(expected), "{ended:?}");
+    /// Returns the report of a run with one completed task and the given numbers of failed and cancelled tasks.
+    fn finished_run(reason: FinishReason, failed: u64, cancelled: u64) -> RunReport {
+        RunReport {
+            completion: Some(BatchCompletion { reason, completed: 1, failed, cancelled }),
+            ..RunReport::default()
         }
-        assert_eq!(recorded(&ended(End::NoWorkers, 0, 4), true), Some((3, Failed, FINAL)));
+    }
+
+    fn recorded_exit(report: &RunReport, never_started: bool) -> Option<(u8, BatchLifecycle, bool)> {
+        exit_record(report, never_started).map(|record| (record.exit_code, record.state, record.is_final))
     }
 
     #[test]
-    fn a_write_error_a_bug_or_a_detach_records_nothing() {
-        let done = || ended(End::Done, 0, 0);
-        for (ended, exit_code) in [
-            (Ended { write_error: Some(io::ErrorKind::StorageFull.into()), ..done() }, 4),
-            (Ended { write_error: Some(io::ErrorKind::BrokenPipe.into()), ..done() }, 141),
-            (Ended { ending: Some(Ending::Bug), ..done() }, 70),
-            (Ended { disposition: Disposition::Detached, ..done() }, 1),
+    fn outcomes_record_documented_exit_code_and_state() {
+        let disk_full = || io::Error::from(io::ErrorKind::StorageFull);
+        let cancelled_run = |cancelled_count| RunReport {
+            disposition: BatchDisposition::Cancelled,
+            ..finished_run(FinishReason::Cancelled, 0, cancelled_count)
+        };
+        let interrupted_run =
+            |reason| RunReport { shutdown_reason: Some(reason), ..finished_run(FinishReason::Cancelled, 0, 1) };
+        // Each case pairs a report with the expected exit code, state and finality.
+        let cases = [
+            (finished_run(FinishReason::Done, 0, 0), (0, Completed, FINAL)),
+            (finished_run(FinishReason::Done, 1, 0), (1, Failed, FINAL)),
+            (finished_run(FinishReason::Halted(true), 1, 5), (0, Completed, FINAL)),
+            (finished_run(FinishReason::Halted(false), 1, 5), (1, Failed, FINAL)),
+            (finished_run(FinishReason::NoWorkers, 0, 0), (3, Failed, RESUMABLE)),
+            (cancelled_run(2), (1, Cancelled, FINAL)),
+            (cancelled_run(0), (0, Completed, FINAL)),
+            (RunReport { has_open_jobs: true, ..cancelled_run(0) }, (1, Cancelled, FINAL)),
+            (
+                RunReport { shutdown_reason: Some(ShutdownReason::Terminate), ..cancelled_run(2) },
+                (143, Cancelled, FINAL),
+            ),
+            (interrupted_run(ShutdownReason::Interrupt), (130, Failed, RESUMABLE)),
+            (interrupted_run(ShutdownReason::Dropped), (1, Cancelled, FINAL)),
+            (
+                RunReport { feed_error: Some(String::new()), ..finished_run(FinishReason::Done, 0, 0) },
+                (2, Failed, RESUMABLE),
+            ),
+            (
+                RunReport { feed_error: Some(String::new()), ..finished_run(FinishReason::Done, 1, 0) },
+                (1, Failed, RESUMABLE),
+            ),
+            (
+                RunReport { task_write_error: Some(disk_full()), ..finished_run(FinishReason::Done, 1, 0) },
+                (4, Failed, FINAL),
+            ),
+            (
+                RunReport { output_files: Err(disk_full()), ..finished_run(FinishReason::Done, 0, 0) },
+                (4, Failed, RESUMABLE),
+            ),
+        ];
+        for (report, expected) in cases {
+            assert_eq!(recorded_exit(&report, STARTED), Some(expected), "{report:?}");
+        }
+        assert_eq!(
+            recorded_exit(&finished_run(FinishReason::NoWorkers, 0, 4), NEVER_STARTED),
+            Some((3, Failed, FINAL))
+        );
+    }
+
+    #[test]
+    fn write_error_bug_or_detach_records_no_exit() {
+        let completed_run = || finished_run(FinishReason::Done, 0, 0);
+        for (report, exit_code) in [
+            (RunReport { write_error: Some(io::ErrorKind::StorageFull.into()), ..completed_run() }, 4),
+            (RunReport { write_error: Some(io::ErrorKind::BrokenPipe.into()), ..completed_run() }, 141),
+            (RunReport { shutdown_reason: Some(ShutdownReason::Bug), ..completed_run() }, 70),
+            (RunReport { disposition: BatchDisposition::Detached, ..completed_run() }, 1),
         ] {
-            assert_eq!((recorded(&ended, false), BatchOutcome::of(&ended).exit_code()), (None, exit_code));
+            assert_eq!(
+                (recorded_exit(&report, false), BatchOutcome::from_report(&report).exit_code()),
+                (None, exit_code)
+            );
         }
     }
 }

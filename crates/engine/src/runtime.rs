@@ -1,5 +1,5 @@
-//! Runs async code. A command that waits for hosts, or for several things at once, has a runtime of its own for as long
-//! as that takes.
+//! The Tokio runtime. A command that needs async I/O creates its own runtime, and shuts it down when its future
+//! completes.
 
 use std::io;
 use std::panic::{self, AssertUnwindSafe};
@@ -12,57 +12,58 @@ use tokio::runtime::{Builder, Runtime};
 
 use titan_config::Error;
 
-/// Number of threads for everything that doesn't block.
-const WORKERS: usize = 2;
-/// Longest time that unfinished work may take after a command has come to its end.
-const LEAVE_SPAN: Duration = Duration::from_secs(1);
+/// Number of threads that run async tasks.
+const WORKER_THREADS: usize = 2;
+/// Maximum time to wait for background work when the runtime shuts down.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Time that hosts get to part after the future has panicked.
-const PART_SPAN: Duration = Duration::from_millis(500);
+/// Time that host supervisors get to shut down their agents after a panic.
+const PANIC_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
-/// Runs a future to its end.
+/// Runs a future to completion on a new runtime.
 ///
 /// # Panics
-/// The future has panicked.
+///
+/// Propagates a panic of the future.
 pub fn block_on<T, E: From<Error>>(future: impl Future<Output = Result<T, E>>) -> Result<T, E> {
-    let mut outcome = None;
-    run(Box::pin(async { outcome = Some(future.await) }))?;
-    outcome.expect("the future has come to its end")
+    let mut output = None;
+    block_on_boxed(Box::pin(async { output = Some(future.await) }))?;
+    output.expect("the future has completed")
 }
 
-/// Does the same for every type of future, so that the runtime is compiled once.
-fn run(future: Pin<Box<dyn Future<Output = ()> + '_>>) -> Result<(), Error> {
-    let runtime = start().map_err(|error| {
+/// The non-generic part of [`block_on`], which avoids compiling the runtime for every future type.
+fn block_on_boxed(future: Pin<Box<dyn Future<Output = ()> + '_>>) -> Result<(), Error> {
+    let runtime = build_runtime().map_err(|error| {
         let hint = "stop some of your processes, or raise the process limit (ulimit -u)";
         Error::local(format!("cannot start threads: {error}")).with_hint(hint)
     })?;
-    let outcome = panic::catch_unwind(AssertUnwindSafe(|| runtime.block_on(future)));
-    if outcome.is_err() {
-        // Everything that the future owned is gone. By that each host's task sees that titan ends.
-        runtime.block_on(tokio::time::sleep(PART_SPAN));
+    let result = panic::catch_unwind(AssertUnwindSafe(|| runtime.block_on(future)));
+    if result.is_err() {
+        // Unwinding has dropped the future's channels. The host supervisors see this as a request to shut down.
+        runtime.block_on(tokio::time::sleep(PANIC_GRACE_PERIOD));
     }
-    runtime.shutdown_timeout(LEAVE_SPAN);
-    outcome.map_err(|panic| panic::resume_unwind(panic))
+    runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
+    result.map_err(|panic| panic::resume_unwind(panic))
 }
 
-fn start() -> io::Result<Runtime> {
-    check_room()?;
+fn build_runtime() -> io::Result<Runtime> {
+    check_thread_limit()?;
     let mut builder = Builder::new_multi_thread();
-    let runtime = builder.worker_threads(WORKERS).thread_keep_alive(Duration::MAX).enable_all().build()?;
-    // Starts one thread for blocking work. It does that work even when no other thread can be started.
+    let runtime = builder.worker_threads(WORKER_THREADS).thread_keep_alive(Duration::MAX).enable_all().build()?;
+    // Start one blocking thread now, so that blocking work can still run if the thread limit is reached later.
     drop(runtime.spawn_blocking(|| ()));
     Ok(runtime)
 }
 
-/// Checks that as many threads can be started as the runtime will start. The runtime panics where they can't.
-fn check_room() -> io::Result<()> {
+/// Checks that all of the runtime's threads can be spawned, because Tokio panics if spawning fails.
+fn check_thread_limit() -> io::Result<()> {
     let barrier = Mutex::new(());
     let guard = barrier.lock();
     thread::scope(|scope| {
-        // The threads wait for the lock, so that all are there at the same time.
-        let start = |_| thread::Builder::new().spawn_scoped(scope, || drop(barrier.lock()));
-        let started = (0..=WORKERS).map(start).collect::<io::Result<Vec<_>>>();
+        // The threads block on the lock, so that they all exist at the same time.
+        let spawn_thread = |_| thread::Builder::new().spawn_scoped(scope, || drop(barrier.lock()));
+        let handles = (0..=WORKER_THREADS).map(spawn_thread).collect::<io::Result<Vec<_>>>();
         drop(guard);
-        started.map(drop)
+        handles.map(drop)
     })
 }

@@ -1,72 +1,73 @@
-//! The summary of a run, as `--json` prints it and `--on-finish` receives it.
+//! The summary of a run, which `--json` prints and the `--on-finish` command receives.
 
 use std::path::PathBuf;
 use std::time::Instant;
 
 use kernels::SinkReport;
 use serde_json::{Map, Value, json};
-use titan_manager::Verdict;
-use titan_store::ending::Ending;
+use titan_manager::BatchCompletion;
+use titan_store::shutdown::ShutdownReason;
 
 use crate::json;
 use crate::outcome::BatchOutcome;
 use crate::tally::files::FileSummary;
-use crate::tally::{FailureKind, HostTally, Tally};
+use crate::tally::{BatchTally, FailureGroup, HostTally};
 
-pub struct Summary<'a> {
-    pub batch: &'a str,
+pub struct RunSummary<'a> {
+    pub batch_id: &'a str,
     pub name: &'a str,
     pub outcome: BatchOutcome,
-    pub verdict: Option<Verdict>,
-    pub tally: &'a Tally,
+    pub completion: Option<BatchCompletion>,
+    pub tally: &'a BatchTally,
     pub ended_at: Instant,
     /// `None` on the leader of a detached batch, which delivers no results.
-    pub delivered: Option<Delivered<'a>>,
+    pub delivery: Option<DeliverySummary<'a>>,
 }
 
-/// What only the process that delivers the results knows.
-pub struct Delivered<'a> {
-    /// Number of tasks whose results came from an earlier batch.
-    pub reused: u64,
+/// The part of a summary that is known only to the process that delivers the results.
+pub struct DeliverySummary<'a> {
+    /// Number of tasks whose results were reused from an earlier batch.
+    pub reused_tasks: u64,
     pub kernel_report: Option<&'a SinkReport>,
     pub outputs: &'a [PathBuf],
     pub files: &'a FileSummary,
 }
 
-impl Summary<'_> {
-    pub fn seconds(&self) -> f64 {
-        (self.ended_at - self.tally.begun).as_secs_f64()
+impl RunSummary<'_> {
+    pub fn elapsed_seconds(&self) -> f64 {
+        (self.ended_at - self.tally.started_at).as_secs_f64()
     }
 
     /// Returns the summary as one line of JSON.
-    pub fn json(&self) -> String {
+    pub fn to_json(&self) -> String {
         let tally = self.tally;
-        let (completed, failed, cancelled) =
-            self.verdict.map_or((tally.completed, 0, 0), |it| (it.completed, it.failed, it.cancelled));
+        let (completed, failed, cancelled) = self
+            .completion
+            .map_or((tally.completed, 0, 0), |counts| (counts.completed, counts.failed, counts.cancelled));
         let state = match self.outcome {
             BatchOutcome::Completed => "COMPLETED",
-            BatchOutcome::Interrupted(Ending::Bug) => "FAILED",
+            BatchOutcome::Interrupted(ShutdownReason::Bug) => "FAILED",
             BatchOutcome::Interrupted(_) | BatchOutcome::BrokenPipe => "CANCELLED",
             _ => "FAILED",
         };
         let mut summary = json!({
-            "batch": self.batch,
+            "batch": self.batch_id,
             "name": self.name,
             "state": state,
             "exit_code": self.outcome.exit_code(),
             "tasks": { "completed": completed, "failed": failed, "cancelled": cancelled },
             "retries": tally.retries,
-            "seconds": self.seconds(),
-            "hosts": tally.present().map(host_json).collect::<Vec<_>>(),
+            "seconds": self.elapsed_seconds(),
+            "hosts": tally.current_hosts().map(host_json).collect::<Vec<_>>(),
             "failures": tally.failures.iter().map(failure_json).collect::<Vec<_>>(),
         });
-        if let Some(Delivered { reused, kernel_report, outputs, files }) = self.delivered {
-            let phases = tally.division(self.ended_at);
+        if let Some(DeliverySummary { reused_tasks, kernel_report, outputs, files }) = self.delivery {
+            let phases = tally.wall_time_breakdown(self.ended_at);
             let totals = kernel_report.iter().flat_map(|report| &report.totals);
-            summary["reused"] = reused.into();
-            summary["kept"] = reused.into();
+            summary["reused"] = reused_tasks.into();
+            summary["kept"] = reused_tasks.into();
             summary["phases"] = json!({
-                "start_up": phases.start_up.as_secs_f64(),
+                "start_up": phases.startup.as_secs_f64(),
                 "compute": phases.compute.as_secs_f64(),
                 "transfer": phases.transfer.as_secs_f64(),
                 "encoding": phases.encoding.as_secs_f64(),
@@ -74,23 +75,23 @@ impl Summary<'_> {
             summary["totals"] =
                 totals.map(|(name, total)| ((*name).to_owned(), json!(total))).collect::<Map<_, _>>().into();
             summary["outputs"] = outputs.iter().map(|path| path.display().to_string()).collect();
-            summary["kept_files"] = files.kept_json();
+            summary["kept_files"] = files.retained_json();
             summary["conflicts"] = files.conflicts_json();
         }
-        json::line("summary", summary)
+        json::format_line("summary", summary)
     }
 }
 
 fn host_json(host: &HostTally) -> Value {
-    let (reason, hint) = host.trouble.clone().map_or((None, None), |(reason, hint)| (Some(reason), hint));
+    let (reason, hint) = host.last_error.clone().map_or((None, None), |(reason, hint)| (Some(reason), hint));
     json!({
-        "host": host.name, "state": host.word(), "completed": host.done, "faults": host.faults, "sent_bytes": host.sent_bytes,
+        "host": host.name, "state": host.state_name(), "completed": host.completed, "faults": host.faults, "sent_bytes": host.agent_upload_bytes,
         "reason": reason, "hint": hint,
     })
 }
 
-fn failure_json(kind: &FailureKind) -> Value {
-    let tasks: Vec<u32> = kind.tasks.iter().map(|task| task.index).collect();
-    let jobs: Vec<u32> = kind.tasks.iter().map(|task| task.job.0).collect();
-    json!({ "reason": kind.reason, "state": kind.state(), "jobs": jobs, "tasks": tasks })
+fn failure_json(failure: &FailureGroup) -> Value {
+    let tasks: Vec<u32> = failure.tasks.iter().map(|task| task.index).collect();
+    let jobs: Vec<u32> = failure.tasks.iter().map(|task| task.job.0).collect();
+    json!({ "reason": failure.reason, "state": failure.state_name(), "jobs": jobs, "tasks": tasks })
 }

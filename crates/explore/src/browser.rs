@@ -1,32 +1,33 @@
-//! Opens the page in the person's browser, or says how it can be reached.
+//! Opens the page in the user's browser, or builds the ssh command that makes it reachable from another machine.
 
 use std::process::Stdio;
 use std::{env, thread};
 
-use titan_launch::child::{detached, is_program};
+use titan_launch::child::{detached_command, program_exists};
 use titan_platform::{URL_OPENER, has_desktop};
 
-use super::answer::Site;
+use super::app::ExplorerApp;
 
-pub(super) fn open(port: u16, site: &Site) {
-    if has_desktop() && is_program(URL_OPENER) {
-        let mut command = detached(URL_OPENER);
-        command.arg(format!("http://127.0.0.1:{port}{}", site.path_for_once()));
+pub(super) fn open(port: u16, app: &ExplorerApp) {
+    if has_desktop() && program_exists(URL_OPENER) {
+        let mut command = detached_command(URL_OPENER);
+        command.arg(format!("http://127.0.0.1:{port}{}", app.one_time_path()));
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         if let Ok(mut child) = command.spawn() {
-            // Somebody has to wait for it, or it would stay as a zombie.
+            // Reap the child, so that it does not become a zombie.
             let _ = thread::Builder::new().name("browser".to_owned()).spawn(move || drop(child.wait()));
         }
     }
 }
 
-/// Returns the command that leads a port of the person's machine here. `connection` is what sshd says of the connection.
-pub(super) fn way_here(port: u16, connection: &str) -> String {
-    let words: Vec<&str> = connection.split(' ').collect();
-    let [_, _, host, ssh_port] = words[..] else { return format!("ssh -N -L {port}:127.0.0.1:{port} HOST") };
+/// Returns the ssh command that forwards `port` from the user's machine to this one. `ssh_connection` is the value of
+/// `$SSH_CONNECTION`.
+pub(super) fn port_forwarding_command(port: u16, ssh_connection: &str) -> String {
+    let fields: Vec<&str> = ssh_connection.split(' ').collect();
+    let [_, _, host, ssh_port] = fields[..] else { return format!("ssh -N -L {port}:127.0.0.1:{port} HOST") };
     let user = env::var("USER").map(|user| format!("{user}@")).unwrap_or_default();
-    let other_port = if ssh_port == "22" { String::new() } else { format!("-p {ssh_port} ") };
-    format!("ssh -N -L {port}:127.0.0.1:{port} {other_port}{user}{host}")
+    let port_option = if ssh_port == "22" { String::new() } else { format!("-p {ssh_port} ") };
+    format!("ssh -N -L {port}:127.0.0.1:{port} {port_option}{user}{host}")
 }
 
 #[cfg(test)]
@@ -34,9 +35,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_way_here_goes_through_the_same_ssh() {
-        let way = way_here(4000, "10.0.0.1 5000 10.0.0.7 2222");
-        assert!(way.starts_with("ssh -N -L 4000:127.0.0.1:4000 -p 2222 ") && way.ends_with("10.0.0.7"), "{way}");
-        assert!(way_here(4000, "").ends_with(" HOST"));
+    fn port_forwarding_uses_ssh_server_address_and_port() {
+        let command = port_forwarding_command(4000, "10.0.0.1 5000 10.0.0.7 2222");
+        assert!(
+            command.starts_with("ssh -N -L 4000:127.0.0.1:4000 -p 2222 ") && command.ends_with("10.0.0.7"),
+            "{command}"
+        );
+        assert!(port_forwarding_command(4000, "").ends_with(" HOST"));
     }
 }

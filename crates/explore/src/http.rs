@@ -1,134 +1,143 @@
-//! Reads one request from a connection, and writes the answer. Each connection has one request, which has bounds in length and time.
+//! A minimal HTTP/1.1 implementation. Each connection carries one request, which is subject to size limits and a
+//! timeout.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-/// Most bytes of a request's head. The page's own are shorter than 2 KiB.
-const MOST_HEAD_BYTES: usize = 16 << 10;
-/// Most headers of a request.
-const MOST_HEADERS: usize = 64;
-/// Most bytes of a request's body: two centres with ten thousand digits for each part.
-const MOST_BODY_BYTES: usize = 64 << 10;
-/// Time in which a request has to be there.
-const REQUEST_SPAN: Duration = Duration::from_secs(10);
-/// Longest wait for a reader that takes nothing.
-const WRITE_SPAN: Duration = Duration::from_secs(30);
+/// Maximum size of the request line and headers. The page's requests need less than 2 KiB.
+const MAX_HEAD_BYTES: usize = 16 << 10;
+const MAX_HEADERS: usize = 64;
+/// Maximum size of a request body. It fits two center points with 10,000 digits per coordinate.
+const MAX_BODY_BYTES: usize = 64 << 10;
+/// Time limit for receiving a complete request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a write may block on a client that is not reading.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A request, as far as anybody here looks at it.
+/// The parts of an HTTP request that the server uses.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Request {
+pub(super) struct HttpRequest {
     pub(super) method: String,
     pub(super) path: String,
     pub(super) host: String,
-    /// Page that has made the request, if the browser says so.
+    /// The `Origin` header, if present.
     pub(super) origin: Option<String>,
     pub(super) body: Vec<u8>,
 }
 
-/// The head of an answer.
+/// The status and content type of a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Answer {
+pub(super) struct ResponseHead {
     pub(super) status: &'static str,
-    pub(super) kind: &'static str,
+    pub(super) content_type: &'static str,
 }
 
-impl Answer {
-    pub(super) const STREAM: Self = Self { status: "200 OK", kind: "application/octet-stream" };
+impl ResponseHead {
+    pub(super) const STREAM: Self = Self { status: "200 OK", content_type: "application/octet-stream" };
 
-    pub(super) const fn refusal(status: &'static str) -> Self {
-        Self { status, kind: "text/plain; charset=utf-8" }
+    pub(super) const fn error(status: &'static str) -> Self {
+        Self { status, content_type: "text/plain; charset=utf-8" }
     }
 }
 
-/// What every answer says. Nobody may keep it, show it inside another page, or learn from where links lead; and the page gets nothing from
-/// anywhere else.
-const HEADERS: &str = "Connection: close\r\nCache-Control: no-store\r\nReferrer-Policy: no-referrer\r\nX-Content-Type-Options: nosniff\r\n\
+/// The headers of every response. They disable caching, framing and referrers, and prevent the page from loading
+/// resources from other origins.
+const COMMON_HEADERS: &str = "Connection: close\r\nCache-Control: no-store\r\nReferrer-Policy: no-referrer\r\nX-Content-Type-Options: nosniff\r\n\
     X-Frame-Options: DENY\r\nCross-Origin-Resource-Policy: same-origin\r\nCross-Origin-Opener-Policy: same-origin\r\n\
     Content-Security-Policy: default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src 'self' blob: data:; \
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'\r\n";
 
-/// Reads a request. The error is the answer to it.
-pub(super) fn read(stream: &mut TcpStream) -> Result<Request, Answer> {
-    let end = Instant::now() + REQUEST_SPAN;
+/// Reads a request. On failure, returns the error response to send.
+pub(super) fn read_request(stream: &mut TcpStream) -> Result<HttpRequest, ResponseHead> {
+    let deadline = Instant::now() + REQUEST_TIMEOUT;
     let mut bytes = Vec::new();
-    let mut piece = [0; 4096];
+    let mut buffer = [0; 4096];
     loop {
-        let left = end.saturating_duration_since(Instant::now());
-        let read = if left.is_zero() {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let result = if remaining.is_zero() {
             Ok(0)
         } else {
-            stream.set_read_timeout(Some(left)).and_then(|()| stream.read(&mut piece))
+            stream.set_read_timeout(Some(remaining)).and_then(|()| stream.read(&mut buffer))
         };
-        match read {
-            Ok(count @ 1..) => bytes.extend(&piece[..count]),
-            _ => return Err(Answer::refusal("408 Request Timeout")),
+        match result {
+            Ok(len @ 1..) => bytes.extend(&buffer[..len]),
+            _ => return Err(ResponseHead::error("408 Request Timeout")),
         }
-        if let Some(request) = parse(&bytes)? {
+        if let Some(request) = parse_request(&bytes)? {
             return Ok(request);
         }
     }
 }
 
-/// Reads a request from the bytes that have come so far. None: more must come.
-fn parse(bytes: &[u8]) -> Result<Option<Request>, Answer> {
-    let mut headers = [httparse::EMPTY_HEADER; MOST_HEADERS];
-    let bad = Answer::refusal("400 Bad Request");
+/// Parses a request from the bytes received so far. Returns `None` if the request is incomplete.
+fn parse_request(bytes: &[u8]) -> Result<Option<HttpRequest>, ResponseHead> {
+    let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
+    let bad_request = ResponseHead::error("400 Bad Request");
     let mut head = httparse::Request::new(&mut headers);
-    let start = match head.parse(bytes) {
-        Ok(httparse::Status::Complete(start)) if start <= MOST_HEAD_BYTES => start,
-        Ok(httparse::Status::Partial) if bytes.len() <= MOST_HEAD_BYTES => return Ok(None),
-        Ok(_) => return Err(Answer::refusal("431 Request Header Fields Too Large")),
-        Err(_) => return Err(bad),
+    let body_offset = match head.parse(bytes) {
+        Ok(httparse::Status::Complete(body_offset)) if body_offset <= MAX_HEAD_BYTES => body_offset,
+        Ok(httparse::Status::Partial) if bytes.len() <= MAX_HEAD_BYTES => return Ok(None),
+        Ok(_) => return Err(ResponseHead::error("431 Request Header Fields Too Large")),
+        Err(_) => return Err(bad_request),
     };
-    let mut request = Request {
+    let mut request = HttpRequest {
         method: head.method.unwrap_or_default().to_owned(),
         path: head.path.unwrap_or_default().to_owned(),
-        ..Request::default()
+        ..HttpRequest::default()
     };
-    let mut length = 0;
+    let mut content_length = 0;
     for header in head.headers.iter() {
-        let value = std::str::from_utf8(header.value).map_err(|_| bad)?.trim();
+        let value = std::str::from_utf8(header.value).map_err(|_| bad_request)?.trim();
         match header.name.to_ascii_lowercase().as_str() {
-            "host" if !request.host.is_empty() => return Err(bad),
+            "host" if !request.host.is_empty() => return Err(bad_request),
             "host" => value.clone_into(&mut request.host),
             "origin" => request.origin = Some(value.to_owned()),
-            "content-length" => length = value.parse().map_err(|_| bad)?,
-            "transfer-encoding" => return Err(Answer::refusal("411 Length Required")),
+            "content-length" => content_length = value.parse().map_err(|_| bad_request)?,
+            "transfer-encoding" => return Err(ResponseHead::error("411 Length Required")),
             _ => {}
         }
     }
-    if length > MOST_BODY_BYTES {
-        return Err(Answer::refusal("413 Content Too Large"));
+    if content_length > MAX_BODY_BYTES {
+        return Err(ResponseHead::error("413 Content Too Large"));
     }
-    let body = bytes[start..].get(..length);
-    Ok(body.map(|body| Request { body: body.to_vec(), ..request }))
+    let body = bytes[body_offset..].get(..content_length);
+    Ok(body.map(|body| HttpRequest { body: body.to_vec(), ..request }))
 }
 
-/// Begins an answer whose end is the connection's.
-pub(super) fn begin(stream: &mut TcpStream, Answer { status, kind }: Answer) -> io::Result<()> {
-    write(stream, format!("HTTP/1.1 {status}\r\nContent-Type: {kind}\r\n{HEADERS}\r\n").as_bytes())
+/// Writes the head of a streaming response, whose body ends when the connection closes.
+pub(super) fn start_response(
+    stream: &mut TcpStream,
+    ResponseHead { status, content_type }: ResponseHead,
+) -> io::Result<()> {
+    write(stream, format!("HTTP/1.1 {status}\r\nContent-Type: {content_type}\r\n{COMMON_HEADERS}\r\n").as_bytes())
 }
 
-/// Writes a whole answer.
-pub(super) fn answer(stream: &mut TcpStream, Answer { status, kind }: Answer, body: &[u8]) -> io::Result<()> {
-    let length = body.len();
-    let head = format!("HTTP/1.1 {status}\r\nContent-Type: {kind}\r\nContent-Length: {length}\r\n{HEADERS}\r\n");
+/// Writes a complete response.
+pub(super) fn send_response(
+    stream: &mut TcpStream,
+    ResponseHead { status, content_type }: ResponseHead,
+    body: &[u8],
+) -> io::Result<()> {
+    let content_length = body.len();
+    let head = format!(
+        "HTTP/1.1 {status}\r\nContent-Type: {content_type}\r\nContent-Length: {content_length}\r\n{COMMON_HEADERS}\r\n"
+    );
     write(stream, &[head.as_bytes(), body].concat())
 }
 
-/// Writes to a reader that takes something at least now and then.
+/// Writes all of `bytes`. Fails if the client stops reading for [`WRITE_TIMEOUT`].
 pub(super) fn write(stream: &mut TcpStream, bytes: &[u8]) -> io::Result<()> {
-    stream.set_write_timeout(Some(WRITE_SPAN))?;
+    stream.set_write_timeout(Some(WRITE_TIMEOUT))?;
     stream.write_all(bytes)
 }
 
-/// Fails if the reader has left.
-pub(super) fn check_reader(stream: &TcpStream) -> io::Result<()> {
+/// Returns an error if the client has disconnected.
+pub(super) fn check_connected(stream: &TcpStream) -> io::Result<()> {
     stream.set_nonblocking(true)?;
-    let seen = stream.peek(&mut [0]);
+    let peek_result = stream.peek(&mut [0]);
     stream.set_nonblocking(false)?;
-    match seen {
+    match peek_result {
         Ok(0) => Err(io::ErrorKind::BrokenPipe.into()),
         Err(error) if error.kind() != io::ErrorKind::WouldBlock => Err(error),
         _ => Ok(()),
@@ -143,19 +152,19 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_read_or_refused(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-            let _ = parse(&bytes);
+        fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+            let _ = parse_request(&bytes);
         }
     }
 
     #[test]
-    fn a_request_is_read_when_all_of_it_is_there() {
-        let whole =
+    fn request_parses_only_when_complete() {
+        let bytes =
             b"POST /x HTTP/1.1\r\nHost: localhost:1\r\nOrigin: http://localhost:1\r\nContent-Length: 3\r\n\r\nabc";
-        for end in 0..whole.len() {
-            assert_eq!(parse(&whole[..end]), Ok(None), "{end}");
+        for end in 0..bytes.len() {
+            assert_eq!(parse_request(&bytes[..end]), Ok(None), "{end}");
         }
-        let request = parse(whole).unwrap().unwrap();
+        let request = parse_request(bytes).unwrap().unwrap();
         assert_eq!(
             (request.method.as_str(), request.path.as_str(), request.host.as_str()),
             ("POST", "/x", "localhost:1")
@@ -164,8 +173,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_long_or_unclear_is_refused() {
-        let status = |text: &str| parse(text.as_bytes()).unwrap_err().status;
+    fn oversized_or_malformed_requests_are_rejected() {
+        let status = |text: &str| parse_request(text.as_bytes()).unwrap_err().status;
         assert!(status(&format!("GET /{} HTTP/1.1\r\n", "x".repeat(20_000))).starts_with("431"));
         assert!(status("GET / HTTP/1.1\r\nContent-Length: 99999999\r\n\r\n").starts_with("413"));
         assert!(status("GET / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n").starts_with("411"));

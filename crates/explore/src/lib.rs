@@ -1,36 +1,37 @@
-//! The web server and the page of `titan explore`, an interactive map of the Mandelbrot set.
+//! The web server and front end of `titan explore`, an interactive map of the Mandelbrot set.
 //!
 //! Hosts compute the iteration counts of tiles through the public API ([`titan::Parts`]). This crate schedules, caches and colors the
-//! tiles, and streams them to the browser. [`Explorer`] starts and stops it all.
+//! tiles, and streams them to the browser. The entry point is [`Explorer`].
 //!
 //! # Layout
-//! - [`door`] listens on the loopback interface, [`http`] reads requests and writes responses, and [`answer`] authorizes and routes them.
-//! - [`view`] validates a requested view, and [`show`] streams its tiles, coarse ones first.
-//! - [`atlas`] caches tiles and decides which to compute next. [`studio`] submits them to the hosts.
-//! - [`hosts`] streams the status of the hosts, and counts the open pages.
-//! - [`save`] renders images and videos with `titan run`. [`minibrot`] finds the nearest minibrot.
-//! - [`startup`] reads the initial location and the palettes. [`browser`] opens the page.
+//! - [`listener`] accepts connections on the loopback interface. [`http`] reads requests and writes responses.
+//! - [`app`] authorizes and routes requests.
+//! - [`view`] validates a requested view, and [`view_stream`] streams its tiles, coarsest first.
+//! - [`tile_scheduler`] caches tiles and decides which to compute next. [`tile_service`] submits them to the hosts.
+//! - [`status_feed`] streams the status of the hosts, and counts the open pages.
+//! - [`export`] renders images and videos with `titan run`. [`minibrot`] finds the nearest minibrot.
+//! - [`startup`] loads the initial location and the palettes. [`browser`] opens the page.
 //! - `page/` holds the static HTML, CSS and JavaScript.
 
 #![forbid(unsafe_code)]
-#![expect(missing_docs, reason = "an internal crate: names that explain themselves have no comment")]
+#![expect(missing_docs, reason = "internal crate; self-explanatory items are undocumented")]
 #![expect(
     rustdoc::private_intra_doc_links,
     reason = "module overviews link to private files, which keeps the links checked"
 )]
 
-mod answer;
-mod atlas;
+mod app;
 mod browser;
-mod door;
-mod hosts;
+mod export;
 mod http;
+mod listener;
 mod minibrot;
-mod save;
-mod show;
 mod startup;
-mod studio;
+mod status_feed;
+mod tile_scheduler;
+mod tile_service;
 mod view;
+mod view_stream;
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -38,41 +39,42 @@ use std::time::Duration;
 
 use titan::{Cluster, Error};
 
-use answer::Site;
-use door::Door;
-pub use startup::{StartFiles, Startup};
-use studio::Studio;
+use app::ExplorerApp;
+use listener::HttpListener;
+pub use startup::{StartupConfig, StartupOptions};
+use tile_service::TileService;
 
-/// Time between two looks whether the page was closed.
-const LOOK_SPAN: Duration = Duration::from_millis(200);
+/// Interval between checks of whether all pages have been closed.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Longest times for which a host may be silent before others draw its tiles, and for which it goes on by itself: somebody sits in front of
-/// the screen.
-const HEARTBEAT: Duration = Duration::from_secs(1);
-const UNHEALTHY_AFTER: Duration = Duration::from_secs(4);
-const LEASE: Duration = Duration::from_secs(60);
+/// Upper bounds for the cluster's timeouts. The explorer is interactive, so the tiles of an unresponsive host must be
+/// reassigned quickly.
+const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_UNHEALTHY_AFTER: Duration = Duration::from_secs(4);
+const MAX_LEASE: Duration = Duration::from_secs(60);
 
 /// The explorer's web server, and the batch that computes its tiles.
 pub struct Explorer {
-    studio: Arc<Studio>,
-    site: Arc<Site>,
-    tiles: JoinHandle<()>,
+    tile_service: Arc<TileService>,
+    app: Arc<ExplorerApp>,
+    result_thread: JoinHandle<()>,
     port: u16,
     url: String,
 }
 
 impl Explorer {
-    /// Starts the server. `host_arguments` select the same hosts for `titan run`, which saves images and videos.
-    pub fn start(cluster: Cluster, host_arguments: Vec<String>, startup: Startup) -> Result<Self, Error> {
-        let studio = Arc::new(Studio::start(&with_haste(cluster))?);
-        let cannot_serve = |error| Error::local(format!("cannot start the web server: {error}"));
-        let tiles = studio.begin()?;
-        let door = Door::open().map_err(cannot_serve)?;
-        let site = Arc::new(Site::new(Arc::clone(&studio), host_arguments, startup).map_err(cannot_serve)?);
-        let url = door.address(&site);
-        let port = door.port();
-        door.serve(Arc::clone(&site)).map_err(cannot_serve)?;
-        Ok(Self { studio, site, tiles, port, url })
+    /// Starts the server. `host_args` are the arguments that select the same hosts for `titan run`, which exports
+    /// images and videos.
+    pub fn start(cluster: Cluster, host_args: Vec<String>, startup: StartupConfig) -> Result<Self, Error> {
+        let tile_service = Arc::new(TileService::start(&with_short_timeouts(cluster))?);
+        let server_error = |error| Error::local(format!("cannot start the web server: {error}"));
+        let result_thread = tile_service.spawn_result_thread()?;
+        let listener = HttpListener::bind().map_err(server_error)?;
+        let app = Arc::new(ExplorerApp::new(Arc::clone(&tile_service), host_args, startup).map_err(server_error)?);
+        let url = listener.page_url(&app);
+        let port = listener.port();
+        listener.serve(Arc::clone(&app)).map_err(server_error)?;
+        Ok(Self { tile_service, app, result_thread, port, url })
     }
 
     pub fn url(&self) -> &str {
@@ -81,41 +83,41 @@ impl Explorer {
 
     /// Returns the command that forwards the server's port, if this process runs in an ssh session.
     pub fn port_forwarding_command(&self) -> Option<String> {
-        std::env::var("SSH_CONNECTION").ok().map(|connection| browser::way_here(self.port, &connection))
+        std::env::var("SSH_CONNECTION").ok().map(|connection| browser::port_forwarding_command(self.port, &connection))
     }
 
-    /// Opens the page, if there is a desktop.
+    /// Opens the page in a browser if a desktop session is available.
     pub fn open_browser(&self) {
-        browser::open(self.port, &self.site);
+        browser::open(self.port, &self.app);
     }
 
     /// Waits until no page has been open for `timeout`. Fails if tiles can no longer be computed.
-    pub async fn idle(&self, timeout: Duration) -> Result<(), Error> {
+    pub async fn wait_until_idle(&self, timeout: Duration) -> Result<(), Error> {
         loop {
-            tokio::time::sleep(LOOK_SPAN).await;
-            if let Some(error) = self.studio.failure() {
+            tokio::time::sleep(IDLE_POLL_INTERVAL).await;
+            if let Some(error) = self.tile_service.failure() {
                 return Err(error);
             }
-            if self.site.hosts.is_left_for(timeout) {
+            if self.app.status_feed.is_idle_for(timeout) {
                 return Ok(());
             }
         }
     }
 
-    /// Stops all renders and agents.
+    /// Stops the running export, if any, and all agents.
     pub fn stop(self) {
-        self.site.saver.end();
-        self.studio.end();
-        let _ = self.tiles.join();
+        self.app.exporter.stop();
+        self.tile_service.stop();
+        let _ = self.result_thread.join();
     }
 }
 
-/// Makes sure that a silent host is noticed soon.
-fn with_haste(mut cluster: Cluster) -> Cluster {
+/// Shortens the cluster's timeouts, so that an unresponsive host is detected quickly.
+fn with_short_timeouts(mut cluster: Cluster) -> Cluster {
     let scheduler = &mut cluster.scheduler;
-    scheduler.heartbeat = scheduler.heartbeat.min(HEARTBEAT);
-    scheduler.tick = scheduler.tick.min(HEARTBEAT);
-    scheduler.unhealthy_after = scheduler.unhealthy_after.min(UNHEALTHY_AFTER);
-    scheduler.lease = scheduler.lease.min(LEASE);
+    scheduler.heartbeat = scheduler.heartbeat.min(MAX_HEARTBEAT_INTERVAL);
+    scheduler.tick = scheduler.tick.min(MAX_HEARTBEAT_INTERVAL);
+    scheduler.unhealthy_after = scheduler.unhealthy_after.min(MAX_UNHEALTHY_AFTER);
+    scheduler.lease = scheduler.lease.min(MAX_LEASE);
     cluster
 }

@@ -1,4 +1,4 @@
-//! Answers the page's request for the minibrot nearest to its center. The search runs locally.
+//! Finds the minibrot nearest to the center of a view. The search runs on the local machine.
 
 use std::io;
 use std::net::TcpStream;
@@ -6,35 +6,35 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
 
-use kernels::Cancel;
+use kernels::CancelFlag;
 use kernels::mandelbrot::Minibrot;
 use serde_json::{Value, json};
 
 use super::http;
-use super::view::{MOST_ITERATIONS, View};
+use super::view::{MAX_ITERATIONS, ViewRequest};
 
-/// Interval at which the search checks that the page still waits.
+/// Interval between checks that the page is still connected.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// An iteration limit of this many periods shows a minibrot's outline.
-const PERIODS: u32 = 100;
+/// The suggested iteration limit is the minibrot's period times this factor, which is enough to show its outline.
+const ITERATIONS_PER_PERIOD: u32 = 100;
 
 /// Returns the minibrot's location, or null if there is none. Fails if the page disconnects first.
-pub(super) fn find(view: &View, stream: &TcpStream) -> io::Result<Value> {
-    let cancel = Cancel::default();
-    let (sender, result) = mpsc::channel();
-    let found = thread::scope(|scope| {
+pub(super) fn find(view: &ViewRequest, stream: &TcpStream) -> io::Result<Value> {
+    let cancel = CancelFlag::default();
+    let (sender, receiver) = mpsc::channel();
+    let minibrot = thread::scope(|scope| {
         let cancel = &cancel;
-        scope.spawn(move || sender.send(Minibrot::near(&view.center, &view.sheet.width, view.iterations, cancel)));
+        scope.spawn(move || sender.send(Minibrot::find_near(&view.center, &view.sheet.width, view.iterations, cancel)));
         loop {
-            match result.recv_timeout(POLL_INTERVAL) {
-                Ok(found) => return Ok(found.ok().flatten()),
-                Err(RecvTimeoutError::Timeout) => http::check_reader(stream).inspect_err(|_| cancel.set())?,
+            match receiver.recv_timeout(POLL_INTERVAL) {
+                Ok(result) => return Ok(result.ok().flatten()),
+                Err(RecvTimeoutError::Timeout) => http::check_connected(stream).inspect_err(|_| cancel.set())?,
                 Err(error) => return Err(io::Error::other(error)),
             }
         }
     })?;
-    Ok(found.map_or(Value::Null, |Minibrot { center, width, period }| {
-        let iterations = period.saturating_mul(PERIODS).min(MOST_ITERATIONS);
+    Ok(minibrot.map_or(Value::Null, |Minibrot { center, width, period }| {
+        let iterations = period.saturating_mul(ITERATIONS_PER_PERIOD).min(MAX_ITERATIONS);
         json!({ "center": center, "width": width, "period": period, "iterations": iterations })
     }))
 }

@@ -2,26 +2,26 @@
 
 use std::path::Path;
 
-use kernels::mandelbrot::heights::Look;
-use kernels::mandelbrot::scene::Scene;
+use kernels::mandelbrot::iteration_buffer::Colorizer;
+use kernels::mandelbrot::scene::FractalScene;
 use kernels::mandelbrot::{Mandelbrot, PALETTE_NAMES};
-use kernels::{Kernel, OptionError, Request};
+use kernels::{Kernel, OptionError, PlanRequest};
 use serde_json::{Value, json};
 use titan_collections::SortedMap;
 use titan_config::Error;
 use titan_config::toml_file::anchor::Anchor;
-use titan_spec::named_file;
+use titan_spec::file_option;
 
-use super::view::{MOST_ITERATIONS, RequestError};
+use super::view::{InvalidRequest, MAX_ITERATIONS};
 
 /// Number of colors in the preview of a palette.
 const SWATCH_COLORS: usize = 32;
-/// Image size for which a location's height is converted to a width.
-const SCREEN: &str = "1600x900";
+/// The image size that is assumed when converting a location's height to a width.
+const REFERENCE_IMAGE_SIZE: &str = "1600x900";
 
-/// The values of the options of the same names.
+/// The values of `--location`, `--entry`, `--palette` and `--gradient`.
 #[derive(Debug)]
-pub struct StartFiles {
+pub struct StartupOptions {
     pub location: Option<String>,
     pub entry: Option<String>,
     pub palette: Vec<String>,
@@ -29,73 +29,82 @@ pub struct StartFiles {
 }
 
 /// A palette that the page can select.
-pub(super) struct Palette {
-    pub(super) look: Look,
+pub(super) struct PaletteChoice {
+    pub(super) colorizer: Colorizer,
     /// The arguments that `titan run` needs in addition to `--palette`.
-    pub(super) arguments: Vec<String>,
+    pub(super) extra_args: Vec<String>,
 }
 
-/// The contents of [`StartFiles`].
-pub struct Startup {
-    /// By the value of `--palette`.
-    palettes: SortedMap<String, Palette>,
-    /// What the page reads when it loads.
+/// The initial location and the palettes, loaded from [`StartupOptions`].
+pub struct StartupConfig {
+    /// The palettes, keyed by their `--palette` value.
+    palettes: SortedMap<String, PaletteChoice>,
+    /// The response to the page's `startup` request.
     pub(super) json: Value,
 }
 
-impl Startup {
-    /// Reads and validates the files.
-    pub fn read(files: &StartFiles, warn: fn(&str)) -> Result<Self, Error> {
-        let mut chosen = files.palette.clone();
+impl StartupConfig {
+    /// Reads and validates the files that `options` refer to.
+    pub fn load(options: &StartupOptions, warn: fn(&str)) -> Result<Self, Error> {
+        let mut user_palettes = options.palette.clone();
         let mut location = Value::Null;
-        if let Some(path) = &files.location {
-            let options = [
-                ("location", Some(read("location", path)?)),
-                ("entry", files.entry.clone()),
-                ("size", Some(SCREEN.to_owned())),
+        if let Some(path) = &options.location {
+            let kernel_options = [
+                ("location", Some(read_option_value("location", path)?)),
+                ("entry", options.entry.clone()),
+                ("size", Some(REFERENCE_IMAGE_SIZE.to_owned())),
             ];
-            let scene = Scene::of(&request(options)).map_err(refusal)?;
-            let rotation = scene.is_rotated().then(|| "--location: the explorer ignores the rotation".to_owned());
-            scene.notices.iter().chain(&rotation).for_each(|notice| warn(notice));
-            chosen.extend(scene.has_custom_palette().then(|| path.clone()));
-            let iterations = scene.params.iterations.min(MOST_ITERATIONS);
+            let scene = FractalScene::from_request(&plan_request(kernel_options)).map_err(usage_error)?;
+            let rotation_warning =
+                scene.is_rotated().then(|| "--location: the explorer ignores the rotation".to_owned());
+            scene.notices.iter().chain(&rotation_warning).for_each(|notice| warn(notice));
+            user_palettes.extend(scene.has_custom_palette().then(|| path.clone()));
+            let iterations = scene.params.max_iterations.min(MAX_ITERATIONS);
             location = json!({ "center": scene.center, "width": scene.width, "iterations": iterations });
         }
         let mut palettes = SortedMap::new();
-        let mut listed = Vec::new();
-        for name in PALETTE_NAMES.iter().copied().chain(chosen.iter().map(String::as_str)) {
+        let mut palette_previews = Vec::new();
+        for name in PALETTE_NAMES.iter().copied().chain(user_palettes.iter().map(String::as_str)) {
             if palettes.contains_key(name) {
                 continue;
             }
             let is_ugr = Path::new(name).extension().is_some_and(|extension| extension.eq_ignore_ascii_case("ugr"));
-            let gradient = files.gradient.clone().filter(|_| is_ugr);
-            let look = Look::new(&request([("palette", Some(read("palette", name)?)), ("gradient", gradient.clone())]));
-            let look =
-                look.map_err(|error| refusal(OptionError { reason: format!("{name}: {}", error.reason), ..error }))?;
-            listed.push(json!({ "name": name, "colors": look.swatch(SWATCH_COLORS), "is_shaded": look.is_shaded() }));
-            let arguments = gradient.map(|gradient| vec!["--gradient".to_owned(), gradient]).unwrap_or_default();
-            palettes.insert(name.to_owned(), Palette { look, arguments });
+            let gradient = options.gradient.clone().filter(|_| is_ugr);
+            let colorizer = Colorizer::new(&plan_request([
+                ("palette", Some(read_option_value("palette", name)?)),
+                ("gradient", gradient.clone()),
+            ]));
+            let colorizer = colorizer
+                .map_err(|error| usage_error(OptionError { reason: format!("{name}: {}", error.reason), ..error }))?;
+            palette_previews.push(
+                json!({ "name": name, "colors": colorizer.swatch(SWATCH_COLORS), "is_shaded": colorizer.is_shaded() }),
+            );
+            let extra_args = gradient.map(|gradient| vec!["--gradient".to_owned(), gradient]).unwrap_or_default();
+            palettes.insert(name.to_owned(), PaletteChoice { colorizer, extra_args });
         }
-        Ok(Self { palettes, json: json!({ "location": location, "palettes": listed, "palette": chosen.first() }) })
+        Ok(Self {
+            palettes,
+            json: json!({ "location": location, "palettes": palette_previews, "palette": user_palettes.first() }),
+        })
     }
 
-    pub(super) fn palette(&self, name: &str) -> Result<&Palette, RequestError> {
-        self.palettes.get(name).ok_or_else(|| RequestError::UnknownPalette { name: name.to_owned() })
+    pub(super) fn palette(&self, name: &str) -> Result<&PaletteChoice, InvalidRequest> {
+        self.palettes.get(name).ok_or_else(|| InvalidRequest::UnknownPalette { name: name.to_owned() })
     }
 }
 
-fn request<const N: usize>(options: [(&str, Option<String>); N]) -> Request {
+fn plan_request<const N: usize>(options: [(&str, Option<String>); N]) -> PlanRequest {
     let options = options.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect();
-    Request { options, ..Request::default() }
+    PlanRequest { options, ..PlanRequest::default() }
 }
 
-/// Reads the value of an option of the kernel that may name a file.
-fn read(option: &str, value: &str) -> Result<String, Error> {
+/// Resolves the value of a kernel option. Returns the file's content if the value names a file.
+fn read_option_value(option: &str, value: &str) -> Result<String, Error> {
     let spec = Mandelbrot.options().iter().find(|spec| spec.name == option).expect("the kernel has this option");
-    named_file::text_or_name(spec, value, Anchor { folder: Path::new(""), home: None })
-        .map_err(|problem| Error::usage(format!("--{option} {value}: {problem}")))
+    file_option::resolve_value(spec, value, Anchor { base_dir: Path::new(""), home: None })
+        .map_err(|error| Error::usage(format!("--{option} {value}: {error}")))
 }
 
-fn refusal(error: OptionError) -> Error {
+fn usage_error(error: OptionError) -> Error {
     Error { remedy: error.hint.clone(), ..Error::usage(error) }
 }

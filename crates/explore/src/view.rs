@@ -1,39 +1,43 @@
-//! What a page asks to see: a place, a part of the sheet that has it, and colours. All of it comes from outside and has bounds.
+//! Parses and validates view requests. They are untrusted input, so their sizes and iteration limits are bounded.
 
 use kernels::OptionError;
-use kernels::mandelbrot::sheet::{Grain, SIDE, Sheet};
+use kernels::mandelbrot::sheet::{DetailLevel, MapSheet, SHEET_SIDE_PIXELS};
 use serde::Deserialize;
 
-/// Most pixels of a screen: four times those of a large one.
-const MOST_PIXELS: u64 = 1 << 25;
-/// Highest limit of iterations that a page may ask for.
-pub(super) const MOST_ITERATIONS: u32 = 1 << 23;
+/// Maximum number of pixels in a view at four samples per pixel. It is about four times the size of a 4K screen.
+const MAX_PIXELS: u64 = 1 << 25;
+/// The highest iteration limit that a page may request.
+pub(super) const MAX_ITERATIONS: u32 = 1 << 23;
 
-/// A view, as a page asks for it.
+/// A request to render a rectangle of a sheet.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct View {
-    /// Number of the page, by which it takes back what it asked for before.
-    pub(super) page: u64,
-    /// Number of the view among those of its page. Requests may overtake each other.
-    #[serde(default)]
-    pub(super) turn: u64,
+pub(super) struct ViewRequest {
+    /// Identifies the browser tab. A new view supersedes the earlier views of the same tab.
+    #[serde(rename = "page")]
+    pub(super) page_id: u64,
+    /// The sequence number of this view within its tab, which is needed because requests can arrive out of order.
+    #[serde(default, rename = "turn")]
+    pub(super) sequence: u64,
     /// The sheet that the tiles belong to.
     pub(super) sheet: SheetGeometry,
-    /// The first column and row of the sheet that are seen.
-    pub(super) at: (u32, u32),
-    /// Pixels across and down.
+    /// The position of the view's top-left corner on the sheet, in pixels.
+    #[serde(rename = "at")]
+    pub(super) offset: (u32, u32),
+    /// The width and height in pixels.
     pub(super) size: (u32, u32),
-    /// Centre of the screen, as for `titan run mandelbrot`.
+    /// The center of the view, in the syntax of `titan run mandelbrot --center`.
     pub(super) center: String,
-    /// Limit of iterations.
+    /// The iteration limit.
     pub(super) iterations: u32,
-    /// True if the limit may change to one that suits the view.
-    pub(super) is_auto: bool,
-    /// Count at which colours begin. None: the least one that is seen.
-    pub(super) from_count: Option<u32>,
+    /// Whether the server may adjust the iteration limit to suit the view.
+    #[serde(rename = "is_auto")]
+    pub(super) is_auto_limit: bool,
+    /// The iteration count at which the palette starts, or `None` to use the lowest count in the view.
+    #[serde(rename = "from_count")]
+    pub(super) palette_start: Option<u32>,
     pub(super) palette: String,
-    /// Points of each pixel: 1, 4, 9 or 16.
+    /// Samples per pixel: 1, 4, 9 or 16.
     pub(super) samples: u32,
 }
 
@@ -46,74 +50,78 @@ pub(super) struct SheetGeometry {
     pub(super) columns: u32,
 }
 
-/// Why a request is refused. The page shows the message.
+/// The reason why a request is rejected. The page displays the message.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum RequestError {
+pub(super) enum InvalidRequest {
     #[error("invalid {request} request: {source}")]
     Json { request: &'static str, source: serde_json::Error },
     #[error("the view is outside the tile grid")]
     OutsideGrid,
     #[error("the view is too large; choose fewer samples per pixel")]
     TooLarge,
-    #[error("the iteration limit must be between 1 and {MOST_ITERATIONS}")]
-    Iterations,
+    #[error("the iteration limit must be between 1 and {MAX_ITERATIONS}")]
+    IterationsOutOfRange,
     #[error("samples per pixel must be 1, 4, 9 or 16")]
-    Samples,
+    UnsupportedSamples,
     #[error("unknown palette '{name}'")]
     UnknownPalette { name: String },
     #[error(transparent)]
     Sheet(#[from] OptionError),
 }
 
-impl View {
+impl ViewRequest {
     /// Parses and validates a view.
-    pub(super) fn read(bytes: &[u8]) -> Result<Self, RequestError> {
+    pub(super) fn parse(bytes: &[u8]) -> Result<Self, InvalidRequest> {
         let view: Self =
-            serde_json::from_slice(bytes).map_err(|source| RequestError::Json { request: "view", source })?;
-        view.check()?;
+            serde_json::from_slice(bytes).map_err(|source| InvalidRequest::Json { request: "view", source })?;
+        view.validate()?;
         Ok(view)
     }
 
-    /// Checks that everything is within its bounds.
-    pub(super) fn check(&self) -> Result<(), RequestError> {
-        let is_inside = |at: u32, size: u32| size > 0 && at.checked_add(size).is_some_and(|end| end <= SIDE);
-        if !is_inside(self.at.0, self.size.0) || !is_inside(self.at.1, self.size.1) {
-            return Err(RequestError::OutsideGrid);
+    /// Checks that all values are within their limits.
+    pub(super) fn validate(&self) -> Result<(), InvalidRequest> {
+        let is_inside =
+            |offset: u32, size: u32| size > 0 && offset.checked_add(size).is_some_and(|end| end <= SHEET_SIDE_PIXELS);
+        if !is_inside(self.offset.0, self.size.0) || !is_inside(self.offset.1, self.size.1) {
+            return Err(InvalidRequest::OutsideGrid);
         }
-        if u64::from(self.size.0) * u64::from(self.size.1) * u64::from(self.samples.max(1)) > MOST_PIXELS * 4 {
-            return Err(RequestError::TooLarge);
+        if u64::from(self.size.0) * u64::from(self.size.1) * u64::from(self.samples.max(1)) > MAX_PIXELS * 4 {
+            return Err(InvalidRequest::TooLarge);
         }
-        if !(1..=MOST_ITERATIONS).contains(&self.iterations) {
-            return Err(RequestError::Iterations);
+        if !(1..=MAX_ITERATIONS).contains(&self.iterations) {
+            return Err(InvalidRequest::IterationsOutOfRange);
         }
         if !matches!(self.samples, 1 | 4 | 9 | 16) {
-            return Err(RequestError::Samples);
+            return Err(InvalidRequest::UnsupportedSamples);
         }
-        self.sheet(self.iterations)?;
+        self.to_sheet(self.iterations)?;
         Ok(())
     }
 
-    /// Returns the sheet with another limit.
-    pub(super) fn sheet(&self, iterations: u32) -> Result<Sheet, OptionError> {
-        Sheet::new(&self.sheet.center, &self.sheet.width, self.sheet.columns, iterations)
+    /// Builds the view's sheet with the given iteration limit.
+    pub(super) fn to_sheet(&self, iterations: u32) -> Result<MapSheet, OptionError> {
+        MapSheet::new(&self.sheet.center, &self.sheet.width, self.sheet.columns, iterations)
     }
 
-    /// Returns the tiles of a grain that are seen, those in the middle first.
-    pub(super) fn tiles(&self, Grain { pixels, .. }: Grain) -> Vec<(u32, u32)> {
-        let range = |at: u32, size: u32| at / pixels..(at + size).div_ceil(pixels);
-        let columns = range(self.at.0, self.size.0);
-        let rows = range(self.at.1, self.size.1);
+    /// Returns the column and row of each visible tile at a level of detail, nearest to the center first.
+    pub(super) fn visible_tiles(&self, DetailLevel { tile_pixels, .. }: DetailLevel) -> Vec<(u32, u32)> {
+        let range = |offset: u32, size: u32| offset / tile_pixels..(offset + size).div_ceil(tile_pixels);
+        let columns = range(self.offset.0, self.size.0);
+        let rows = range(self.offset.1, self.size.1);
         let mut tiles: Vec<(u32, u32)> =
             rows.flat_map(|row| columns.clone().map(move |column| (column, row))).collect();
-        let away = |tile: u32, at: u32, size: u32| (tile * pixels + pixels / 2).abs_diff(at + size / 2);
+        let distance_to_center =
+            |tile: u32, offset: u32, size: u32| (tile * tile_pixels + tile_pixels / 2).abs_diff(offset + size / 2);
         titan_collections::sort_by_key(&mut tiles, |(column, row)| {
-            away(*column, self.at.0, self.size.0).pow(2) + away(*row, self.at.1, self.size.1).pow(2)
+            distance_to_center(*column, self.offset.0, self.size.0).pow(2)
+                + distance_to_center(*row, self.offset.1, self.size.1).pow(2)
         });
         tiles
     }
 
-    /// Returns the options of `titan run mandelbrot` that draw the same, with this limit and this count at which colours begin.
-    pub(super) fn options(&self, iterations: u32, from_count: u32) -> Vec<(&'static str, String)> {
+    /// Returns the options of `titan run mandelbrot` that render this view with the given iteration limit and palette
+    /// start.
+    pub(super) fn kernel_options(&self, iterations: u32, palette_start: u32) -> Vec<(&'static str, String)> {
         let mut options = vec![
             ("center", self.center.clone()),
             ("width", self.sheet.width.clone()),
@@ -121,7 +129,7 @@ impl View {
             ("iterations", iterations.to_string()),
             ("palette", self.palette.clone()),
         ];
-        options.extend((from_count > 0).then(|| ("from-count", from_count.to_string())));
+        options.extend((palette_start > 0).then(|| ("from-count", palette_start.to_string())));
         options.extend((self.samples > 1).then(|| ("samples", self.samples.to_string())));
         options
     }
@@ -129,43 +137,43 @@ impl View {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use kernels::mandelbrot::sheet::SHARP;
+    use kernels::mandelbrot::sheet::FULL_RESOLUTION_LEVELS;
     use serde_json::{Value, json};
 
     use super::*;
 
-    /// Returns a view of the whole set, with some fields changed.
-    pub(crate) fn asked(changes: &Value) -> Vec<u8> {
+    /// Returns a JSON request for a view of the entire Mandelbrot set, with the fields in `overrides` replaced.
+    pub(crate) fn request_body(overrides: &Value) -> Vec<u8> {
         let mut view = json!({
             "page": 1, "sheet": { "center": "-0.5,0", "width": "3", "columns": 800 }, "at": [7792, 7892], "size": [800, 600],
             "center": "-0.5,0", "iterations": 1000, "is_auto": true, "from_count": null, "palette": "ultra", "samples": 1,
         });
-        view.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
+        view.as_object_mut().unwrap().extend(overrides.as_object().unwrap().clone());
         view.to_string().into_bytes()
     }
 
     #[test]
-    fn a_view_has_its_tiles_from_the_middle_on() {
-        let view = View::read(&asked(&json!({}))).unwrap();
-        let tiles = view.tiles(SHARP[0]);
+    fn visible_tiles_are_ordered_from_center_outward() {
+        let view = ViewRequest::parse(&request_body(&json!({}))).unwrap();
+        let tiles = view.visible_tiles(FULL_RESOLUTION_LEVELS[0]);
         assert_eq!(tiles.len(), 8 * 6);
         assert!(
             tiles[..4].iter().all(|(column, row)| (63..=64).contains(column) && (63..=64).contains(row)),
             "{tiles:?}"
         );
-        let options = view.options(700, 0);
+        let options = view.kernel_options(700, 0);
         assert!(
             options.contains(&("size", "800x600".to_owned())) && options.contains(&("iterations", "700".to_owned()))
         );
     }
 
     #[test]
-    fn what_has_no_bounds_is_refused() {
-        let deep = json!({ "sheet": { "center": "0,0", "width": "1e-99999", "columns": 800 } });
-        let strange = json!({ "sheet": { "center": "0", "width": "3", "columns": 0 } });
-        for change in [
-            deep,
-            strange,
+    fn invalid_views_are_rejected() {
+        let too_deep = json!({ "sheet": { "center": "0,0", "width": "1e-99999", "columns": 800 } });
+        let malformed_sheet = json!({ "sheet": { "center": "0", "width": "3", "columns": 0 } });
+        for overrides in [
+            too_deep,
+            malformed_sheet,
             json!({ "at": [16000, 0] }),
             json!({ "at": [4294967295_u32, 0] }),
             json!({ "size": [0, 5] }),
@@ -176,8 +184,8 @@ pub(super) mod tests {
             json!({ "samples": 1000 }),
             json!({ "more": 1 }),
         ] {
-            assert!(View::read(&asked(&change)).is_err(), "{change}");
+            assert!(ViewRequest::parse(&request_body(&overrides)).is_err(), "{overrides}");
         }
-        assert!(View::read(b"{").is_err());
+        assert!(ViewRequest::parse(b"{").is_err());
     }
 }

@@ -1,12 +1,13 @@
 //! Finds the executable to upload to a host.
 //!
-//! | Executable | This program's target | Any target |
+//! | Kind | Native target | Any target |
 //! |---|---|---|
-//! | [`Executable::Agent`] | `titan-agent` | `titan-agent-TARGET` |
-//! | [`Executable::Program`] | this program | `titan-TARGET` |
+//! | [`ExecutableKind::Agent`] | `titan-agent` | `titan-agent-TARGET` |
+//! | [`ExecutableKind::Full`] | the current executable | `titan-TARGET` |
 //!
-//! The files are next to this program or in the data directory. The whole program contains the agent, and is sent in its place unless
-//! an agent was built from the same sources. A host's `agent` key overrides both.
+//! The files are looked up next to the current executable and in the data directory. The full program includes the
+//! agent, so it is uploaded instead unless there is a standalone agent that was built from the same sources. A host's
+//! `agent` key overrides this search.
 
 use std::ffi::OsString;
 use std::fs;
@@ -15,177 +16,187 @@ use std::path::{Path, PathBuf};
 
 use titan_collections::SortedMap;
 use titan_platform::{directories, executable};
-use titan_store::hash::sha256;
+use titan_store::hash::sha256_hex;
 use tokio::sync::OnceCell;
 
 use super::LaunchError;
-use super::parcel::Parcel;
+use super::upload::UploadPayload;
 
 /// The executable that a host needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Executable {
-    /// The agent alone, which runs tasks.
+pub enum ExecutableKind {
+    /// The standalone agent, which only runs tasks.
     Agent,
-    /// All of Titan, which can also be a host daemon or a gateway.
-    Program,
+    /// The full Titan program, which can also act as a host daemon or a gateway.
+    Full,
 }
 
-/// An agent's executable, as it is sent.
+/// An executable that has been loaded into memory for uploading to hosts.
 #[derive(Debug, Clone)]
-pub struct Binary {
-    /// The local file.
+pub struct HostBinary {
+    /// The path on the local machine.
     pub path: PathBuf,
-    pub parcel: Parcel,
-    /// SHA-256 in hexadecimal. The file's name on hosts is made of it.
+    pub payload: UploadPayload,
+    /// The hex-encoded SHA-256 of the file. Part of the file name on hosts.
     pub hash: String,
-    /// Output of `uname -sm` on the hosts where the agent runs, such as `Linux x86_64`.
+    /// The output of `uname -sm` on hosts that can run the executable, such as `Linux x86_64`.
     pub uname: &'static str,
-    /// Its shared libraries and, last, its loader. They are sent to a host whose own do not fit.
-    pub libraries: Vec<Library>,
+    /// The executable's shared libraries, followed by its dynamic loader. They are uploaded only if the host's
+    /// libraries are incompatible.
+    pub libraries: Vec<SharedLibrary>,
 }
 
-/// A shared library or loader of this machine.
+/// A shared library or dynamic loader from the local machine.
 #[derive(Debug, Clone)]
-pub struct Library {
-    /// The name of its file on hosts.
+pub struct SharedLibrary {
+    /// The file name on hosts.
     pub name: String,
-    pub parcel: Parcel,
-    /// SHA-256 in hexadecimal.
+    pub payload: UploadPayload,
+    /// The hex-encoded SHA-256 of the file.
     pub hash: String,
 }
 
-/// A target that agents exist for.
-struct Target {
+/// A platform that the agent can be built for.
+struct AgentTarget {
     name: &'static str,
     uname: &'static str,
     /// `e_machine` in an ELF header.
     elf_machine: u16,
 }
 
-const TARGETS: [Target; 2] = [
-    Target { name: "x86_64-linux", uname: "Linux x86_64", elf_machine: 62 },
-    Target { name: "aarch64-linux", uname: "Linux aarch64", elf_machine: 183 },
+const TARGETS: [AgentTarget; 2] = [
+    AgentTarget { name: "x86_64-linux", uname: "Linux x86_64", elf_machine: 62 },
+    AgentTarget { name: "aarch64-linux", uname: "Linux aarch64", elf_machine: 183 },
 ];
 
-/// Largest file that can be an agent. An agent has a few megabytes, and some hundred with all debug information.
+/// Maximum size of an executable. An agent is a few megabytes, or a few hundred with full debug information.
 const MAX_BINARY_BYTES: u64 = 1 << 30;
 
-/// Maximum total size of the libraries. A program with more, such as CUDA, relies on those of its hosts.
+/// Maximum total size of the uploaded libraries. A program that exceeds it, for example by linking CUDA, must use the
+/// host's libraries.
 const MAX_LIBRARY_BYTES: u64 = 256 << 20;
 
-/// Agents that can be sent. They are read once, and only if one is needed.
+/// A lazily loaded cache of the executables that can be uploaded.
 #[derive(Debug, Default)]
-pub struct Binaries {
-    agents: OnceCell<Vec<Binary>>,
-    programs: OnceCell<Vec<Binary>>,
-    named: tokio::sync::Mutex<SortedMap<PathBuf, Binary>>,
+pub struct BinaryCache {
+    agents: OnceCell<Vec<HostBinary>>,
+    full_programs: OnceCell<Vec<HostBinary>>,
+    overrides: tokio::sync::Mutex<SortedMap<PathBuf, HostBinary>>,
 }
 
-impl Binaries {
-    /// Returns the executables for a host: the one that its `agent` key names, or one for each target that has any.
+impl BinaryCache {
+    /// Returns the candidate executables for a host.
+    ///
+    /// If the host's `agent` key sets `override_path`, that file is the only candidate. Otherwise there is at most one
+    /// for each target.
     pub(crate) async fn for_host(
         &self,
-        named: Option<&Path>,
-        executable: Executable,
-    ) -> Result<Vec<Binary>, LaunchError> {
-        let Some(path) = named else {
-            let found = match executable {
-                Executable::Agent => &self.agents,
-                Executable::Program => &self.programs,
+        override_path: Option<&Path>,
+        kind: ExecutableKind,
+    ) -> Result<Vec<HostBinary>, LaunchError> {
+        let Some(path) = override_path else {
+            let cell = match kind {
+                ExecutableKind::Agent => &self.agents,
+                ExecutableKind::Full => &self.full_programs,
             };
-            return found.get_or_try_init(|| blocking(move || find(executable))).await.cloned();
+            return cell.get_or_try_init(|| run_blocking(move || find(kind))).await.cloned();
         };
-        let mut known = self.named.lock().await;
-        if let Some(binary) = known.get(path) {
+        let mut overrides = self.overrides.lock().await;
+        if let Some(binary) = overrides.get(path) {
             return Ok(vec![binary.clone()]);
         }
-        let file = path.to_owned();
-        let binary = blocking(move || read_binary(&file)).await?;
-        known.insert(path.to_owned(), binary.clone());
+        let owned_path = path.to_owned();
+        let binary = run_blocking(move || read_binary(&owned_path)).await?;
+        overrides.insert(path.to_owned(), binary.clone());
         Ok(vec![binary])
     }
 
-    /// Checks that there is an agent for a host where `uname -sm` prints this.
-    pub async fn require(&self, named: Option<&Path>, uname: &str) -> Result<(), LaunchError> {
-        let binaries = self.for_host(named, Executable::Agent).await?;
+    /// Checks that an agent is available for a host whose `uname -sm` output is `uname`.
+    pub async fn ensure_available(&self, override_path: Option<&Path>, uname: &str) -> Result<(), LaunchError> {
+        let binaries = self.for_host(override_path, ExecutableKind::Agent).await?;
         match binaries.iter().any(|binary| binary.uname == uname) {
             true => Ok(()),
-            false => Err(LaunchError::no_agent_for(uname)),
+            false => Err(LaunchError::missing_agent(uname)),
         }
     }
 }
 
-async fn blocking<T: Send + 'static>(
-    read: impl FnOnce() -> Result<T, LaunchError> + Send + 'static,
+async fn run_blocking<T: Send + 'static>(
+    f: impl FnOnce() -> Result<T, LaunchError> + Send + 'static,
 ) -> Result<T, LaunchError> {
-    match tokio::task::spawn_blocking(read).await {
-        Ok(read) => read,
+    match tokio::task::spawn_blocking(f).await {
+        Ok(result) => result,
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-        // Titan is ending.
+        // The task was cancelled because the runtime is shutting down.
         Err(_) => std::future::pending().await,
     }
 }
 
-/// Returns the executable for each target that has one.
-pub fn find(executable: Executable) -> Result<Vec<Binary>, LaunchError> {
-    let installation = Installation::of_this_process();
-    let mut found = Vec::new();
+/// Loads the executable of the given kind for each target that has one.
+pub fn find(kind: ExecutableKind) -> Result<Vec<HostBinary>, LaunchError> {
+    let locator = ExecutableLocator::for_current_process();
+    let mut binaries = Vec::new();
     for target in &TARGETS {
-        let Some(binary) = installation.find(target, executable)? else { continue };
-        tracing::debug!(?executable, path = %binary.path.display(), target = target.name, "chose the file to upload");
-        // An agent that was built with this program uses a subset of its libraries.
-        let libraries = if installation.own_image(target).is_some() { read_libraries() } else { Vec::new() };
-        found.push(Binary { libraries, ..binary });
+        let Some(binary) = locator.find(target, kind)? else { continue };
+        tracing::debug!(?kind, path = %binary.path.display(), target = target.name, "chose the file to upload");
+        // An agent from the same build as the current executable uses a subset of its libraries.
+        let libraries = if locator.current_exe_for(target).is_some() { read_libraries() } else { Vec::new() };
+        binaries.push(HostBinary { libraries, ..binary });
     }
-    Ok(found)
+    Ok(binaries)
 }
 
-/// The locations of the executables.
-struct Installation {
-    /// This program, if it can run on Linux hosts, and its target.
-    image: Option<(PathBuf, String)>,
-    /// The directory of this program, and the data directory.
-    directories: Vec<PathBuf>,
-    /// The users whose files are trusted. Anyone can put a file next to a program that is in `/tmp`.
-    owners: Vec<u32>,
+/// Searches the local machine for Titan's executables.
+struct ExecutableLocator {
+    /// The path and target name of the current executable, if it can run on Linux hosts.
+    current_exe: Option<(PathBuf, String)>,
+    /// The directory of the current executable, and the data directory.
+    search_dirs: Vec<PathBuf>,
+    /// The users whose files are trusted. If Titan runs from `/tmp`, any user can put a file next to it.
+    trusted_uids: Vec<u32>,
 }
 
-impl Installation {
-    fn of_this_process() -> Self {
+impl ExecutableLocator {
+    fn for_current_process() -> Self {
         let program = executable::path().ok();
-        let beside = program.as_deref().and_then(Path::parent).map(Path::to_owned);
+        let program_dir = program.as_deref().and_then(Path::parent).map(Path::to_owned);
         let program_owner = program.and_then(|path| path.metadata().ok()).map(|metadata| metadata.uid());
         Self {
-            image: executable::linux_image().map(|path| (path, titan_platform::machine::target())),
-            directories: beside.into_iter().chain(directories::data().map(|data| data.join("titan"))).collect(),
-            owners: [0, rustix::process::geteuid().as_raw()].into_iter().chain(program_owner).collect(),
+            current_exe: executable::linux_agent_binary().map(|path| (path, titan_platform::machine::target())),
+            search_dirs: program_dir
+                .into_iter()
+                .chain(directories::data().map(|data_dir| data_dir.join("titan")))
+                .collect(),
+            trusted_uids: [0, rustix::process::geteuid().as_raw()].into_iter().chain(program_owner).collect(),
         }
     }
 
-    fn find(&self, target: &Target, executable: Executable) -> Result<Option<Binary>, LaunchError> {
-        let agent = format!("titan-agent-{}", target.name);
-        let program = format!("titan-{}", target.name);
-        if executable == Executable::Agent {
-            let native = self.own_image(target).into_iter().flat_map(|_| self.files("titan-agent"));
-            let mut candidates = native.chain(self.files(&agent));
+    fn find(&self, target: &AgentTarget, kind: ExecutableKind) -> Result<Option<HostBinary>, LaunchError> {
+        let agent_name = format!("titan-agent-{}", target.name);
+        let program_name = format!("titan-{}", target.name);
+        if kind == ExecutableKind::Agent {
+            let native_agents =
+                self.current_exe_for(target).into_iter().flat_map(|_| self.trusted_files("titan-agent"));
+            let mut candidates = native_agents.chain(self.trusted_files(&agent_name));
             if let Some(binary) = candidates.find_map(|path| read_matching_agent(&path, target)) {
                 return Ok(Some(binary));
             }
         }
-        // An agent that does not match comes last: the handshake refuses it if it is incompatible, and says how to replace it.
-        let mut installed = self.files(&program).chain(self.files(&agent));
-        self.own_image(target).cloned().or_else(|| installed.next()).map(|path| read_binary(&path)).transpose()
+        // An agent built from other sources is the last resort. If it is incompatible, the handshake rejects it with a
+        // hint on how to replace it.
+        let mut fallbacks = self.trusted_files(&program_name).chain(self.trusted_files(&agent_name));
+        self.current_exe_for(target).cloned().or_else(|| fallbacks.next()).map(|path| read_binary(&path)).transpose()
     }
 
-    fn own_image(&self, target: &Target) -> Option<&PathBuf> {
-        self.image.as_ref().filter(|(_, name)| name == target.name).map(|(path, _)| path)
+    fn current_exe_for(&self, target: &AgentTarget) -> Option<&PathBuf> {
+        self.current_exe.as_ref().filter(|(_, name)| name == target.name).map(|(path, _)| path)
     }
 
-    /// Returns the trusted files of this name.
-    fn files(&self, name: &str) -> impl Iterator<Item = PathBuf> {
-        let paths = self.directories.iter().map(move |directory| directory.join(name));
+    /// Returns the files called `name` in the search directories that belong to a trusted user.
+    fn trusted_files(&self, name: &str) -> impl Iterator<Item = PathBuf> {
+        let paths = self.search_dirs.iter().map(move |dir| dir.join(name));
         paths.filter(|path| path.is_file()).filter(|path| {
-            let is_trusted = path.symlink_metadata().is_ok_and(|metadata| self.owners.contains(&metadata.uid()));
+            let is_trusted = path.symlink_metadata().is_ok_and(|metadata| self.trusted_uids.contains(&metadata.uid()));
             if !is_trusted {
                 tracing::debug!(path = %path.display(), "ignored an executable that belongs to another user");
             }
@@ -194,76 +205,86 @@ impl Installation {
     }
 }
 
-/// Reads an agent, unless it is for another target or from other sources. The file is searched for the hash of its sources, because it
-/// may not run on this machine.
-fn read_matching_agent(path: &Path, target: &Target) -> Option<Binary> {
-    let is_matching = |binary: &Binary| {
+/// Reads the agent at `path` if it was built for `target` from the same sources as this program.
+///
+/// The agent may not be able to run on this machine, so this searches the file for the source hash instead of executing
+/// it.
+fn read_matching_agent(path: &Path, target: &AgentTarget) -> Option<HostBinary> {
+    let is_matching = |binary: &HostBinary| {
         let source_hash = titan_agent::SOURCE_HASH.as_bytes();
-        binary.uname == target.uname && memchr::memmem::find(binary.parcel.bytes(), source_hash).is_some()
+        binary.uname == target.uname && memchr::memmem::find(binary.payload.bytes(), source_hash).is_some()
     };
     let binary = read_binary(path).ok().filter(is_matching);
     tracing::debug!(path = %path.display(), target = target.name, matches = binary.is_some(), "checked an agent");
     binary
 }
 
-/// Returns this program's libraries, or none if they cannot all be sent. A host that needs them then reports what it lacks.
-fn read_libraries() -> Vec<Library> {
+/// Reads the shared libraries of the current executable.
+///
+/// Returns an empty list if they are too large or any of them is unreadable. A host that needs them then reports the
+/// missing library.
+fn read_libraries() -> Vec<SharedLibrary> {
     let files = executable::libraries();
     let total_bytes: u64 =
         files.iter().filter_map(|(_, path)| path.metadata().ok()).map(|metadata| metadata.len()).sum();
     if total_bytes > MAX_LIBRARY_BYTES {
         return Vec::new();
     }
-    let read = |(name, path): (OsString, PathBuf)| {
+    let read_library = |(name, path): (OsString, PathBuf)| {
         let bytes = fs::read(path).ok()?;
-        Some(Library { name: name.into_string().ok()?, hash: sha256(&bytes), parcel: Parcel::new(bytes) })
+        Some(SharedLibrary {
+            name: name.into_string().ok()?,
+            hash: sha256_hex(&bytes),
+            payload: UploadPayload::new(bytes),
+        })
     };
-    files.into_iter().map(read).collect::<Option<_>>().unwrap_or_default()
+    files.into_iter().map(read_library).collect::<Option<_>>().unwrap_or_default()
 }
 
-fn read_binary(path: &Path) -> Result<Binary, LaunchError> {
-    let failed = |reason: String| LaunchError::agent_file(path, &reason);
-    let data = fs::metadata(path).map_err(|error| failed(error.to_string()))?;
-    if !data.is_file() {
-        return Err(failed("not a regular file".to_owned()));
+fn read_binary(path: &Path) -> Result<HostBinary, LaunchError> {
+    let invalid_file = |reason: String| LaunchError::invalid_agent_file(path, &reason);
+    let metadata = fs::metadata(path).map_err(|error| invalid_file(error.to_string()))?;
+    if !metadata.is_file() {
+        return Err(invalid_file("not a regular file".to_owned()));
     }
-    let length = data.len();
-    if length > MAX_BINARY_BYTES {
-        return Err(failed(format!("the file is too large ({length} bytes)")));
+    let size_bytes = metadata.len();
+    if size_bytes > MAX_BINARY_BYTES {
+        return Err(invalid_file(format!("the file is too large ({size_bytes} bytes)")));
     }
-    let bytes = fs::read(path).map_err(|error| failed(error.to_string()))?;
-    let Some(target) = target_of(&bytes) else {
-        return Err(failed("not a Linux executable for x86-64 or aarch64".to_owned()));
+    let bytes = fs::read(path).map_err(|error| invalid_file(error.to_string()))?;
+    let Some(target) = elf_target(&bytes) else {
+        return Err(invalid_file("not a Linux executable for x86-64 or aarch64".to_owned()));
     };
     if is_truncated(&bytes) {
-        return Err(failed("the file is truncated".to_owned()));
+        return Err(invalid_file("the file is truncated".to_owned()));
     }
-    Ok(Binary {
+    Ok(HostBinary {
         path: path.to_owned(),
-        hash: sha256(&bytes),
-        parcel: Parcel::new(bytes),
+        hash: sha256_hex(&bytes),
+        payload: UploadPayload::new(bytes),
         uname: target.uname,
         libraries: Vec::new(),
     })
 }
 
 /// Returns the target of a 64-bit little-endian ELF file.
-fn target_of(bytes: &[u8]) -> Option<&'static Target> {
-    const LITTLE_64_BIT: &[u8] = b"\x7fELF\x02\x01";
+fn elf_target(bytes: &[u8]) -> Option<&'static AgentTarget> {
+    const ELF64_LE_MAGIC: &[u8] = b"\x7fELF\x02\x01";
     let machine = u16::from_le_bytes([*bytes.get(18)?, *bytes.get(19)?]);
-    TARGETS.iter().find(|target| bytes.starts_with(LITTLE_64_BIT) && target.elf_machine == machine)
+    TARGETS.iter().find(|target| bytes.starts_with(ELF64_LE_MAGIC) && target.elf_machine == machine)
 }
 
-/// Checks whether a 64-bit ELF file ends before its section headers do. Linkers put them last.
+/// Returns `true` if the section header table of a 64-bit ELF file extends past the end of the file. Linkers put the
+/// table last, so this detects any truncation.
 fn is_truncated(elf: &[u8]) -> bool {
     const SECTION_HEADER_BYTES: u64 = 64;
     let Some(header) = elf.first_chunk::<64>() else { return true };
-    let offset = u64::from_le_bytes(std::array::from_fn(|index| header[40 + index]));
-    let count = u16::from_le_bytes([header[60], header[61]]);
-    offset.saturating_add(u64::from(count) * SECTION_HEADER_BYTES) > elf.len() as u64
+    let table_offset = u64::from_le_bytes(std::array::from_fn(|index| header[40 + index]));
+    let section_count = u16::from_le_bytes([header[60], header[61]]);
+    table_offset.saturating_add(u64::from(section_count) * SECTION_HEADER_BYTES) > elf.len() as u64
 }
 
-/// Returns the name of the target where `uname -sm` prints this, if agents can be built for it.
+/// Maps the output of `uname -sm` to a target name. Returns `None` for an unsupported platform.
 pub fn target_name(uname: &str) -> Option<&'static str> {
     TARGETS.iter().find(|target| target.uname == uname).map(|target| target.name)
 }
@@ -274,15 +295,16 @@ mod tests {
 
     use super::*;
 
-    const OWN: &Target = &TARGETS[0];
-    const OTHER: &Target = &TARGETS[1];
-    const CURRENT: &str = titan_agent::SOURCE_HASH;
-    const STALE: &str = "0123456789abcdef";
+    const NATIVE: &AgentTarget = &TARGETS[0];
+    const FOREIGN: &AgentTarget = &TARGETS[1];
+    const CURRENT_HASH: &str = titan_agent::SOURCE_HASH;
+    const STALE_HASH: &str = "0123456789abcdef";
 
-    /// Installs `titan` and these files, each for a target and with the hash of its sources.
-    fn install(files: &[(&str, &Target, &str)]) -> (TempDir, Installation) {
-        let directory = tempfile::tempdir().unwrap();
-        for (name, target, source_hash) in [("titan", OWN, CURRENT)].iter().chain(files) {
+    /// Creates a directory with a fake `titan` and the given fake executables, each specified as
+    /// `(name, target, source hash)`.
+    fn install(files: &[(&str, &AgentTarget, &str)]) -> (TempDir, ExecutableLocator) {
+        let dir = tempfile::tempdir().unwrap();
+        for (name, target, source_hash) in [("titan", NATIVE, CURRENT_HASH)].iter().chain(files) {
             let elf = [
                 &b"\x7fELF\x02\x01"[..],
                 &[0; 12],
@@ -290,93 +312,93 @@ mod tests {
                 &[0; 44],
                 source_hash.as_bytes(),
             ];
-            fs::write(directory.path().join(name), elf.concat()).unwrap();
+            fs::write(dir.path().join(name), elf.concat()).unwrap();
         }
-        let installation = Installation {
-            image: Some((directory.path().join("titan"), OWN.name.to_owned())),
-            directories: vec![directory.path().to_owned()],
-            owners: vec![rustix::process::geteuid().as_raw()],
+        let locator = ExecutableLocator {
+            current_exe: Some((dir.path().join("titan"), NATIVE.name.to_owned())),
+            search_dirs: vec![dir.path().to_owned()],
+            trusted_uids: vec![rustix::process::geteuid().as_raw()],
         };
-        (directory, installation)
+        (dir, locator)
     }
 
-    /// Returns the names of the agent and the program.
-    fn chosen(installation: &Installation, target: &Target) -> [String; 2] {
-        [Executable::Agent, Executable::Program].map(|executable| {
-            let binary = installation.find(target, executable).unwrap();
-            binary.map(|it| it.path.file_name().unwrap().to_str().unwrap().to_owned()).unwrap_or_default()
+    /// Returns the file names selected for the agent and for the full program. A name is empty if no file was found.
+    fn selected_names(locator: &ExecutableLocator, target: &AgentTarget) -> [String; 2] {
+        [ExecutableKind::Agent, ExecutableKind::Full].map(|kind| {
+            let binary = locator.find(target, kind).unwrap();
+            binary.map(|binary| binary.path.file_name().unwrap().to_str().unwrap().to_owned()).unwrap_or_default()
         })
     }
 
     #[test]
-    fn a_matching_agent_is_preferred_unless_the_program_is_needed() {
-        let (_directory, installation) = install(&[
-            ("titan-agent", OWN, CURRENT),
-            ("titan-agent-aarch64-linux", OTHER, CURRENT),
-            ("titan-aarch64-linux", OTHER, CURRENT),
+    fn prefers_matching_agent_unless_full_program_is_required() {
+        let (_dir, locator) = install(&[
+            ("titan-agent", NATIVE, CURRENT_HASH),
+            ("titan-agent-aarch64-linux", FOREIGN, CURRENT_HASH),
+            ("titan-aarch64-linux", FOREIGN, CURRENT_HASH),
         ]);
-        assert_eq!(chosen(&installation, OWN), ["titan-agent", "titan"]);
-        assert_eq!(chosen(&installation, OTHER), ["titan-agent-aarch64-linux", "titan-aarch64-linux"]);
+        assert_eq!(selected_names(&locator, NATIVE), ["titan-agent", "titan"]);
+        assert_eq!(selected_names(&locator, FOREIGN), ["titan-agent-aarch64-linux", "titan-aarch64-linux"]);
     }
 
     #[test]
-    fn the_program_replaces_an_agent_that_is_missing_stale_or_for_another_target() {
-        for files in [&[][..], &[("titan-agent", OWN, STALE)], &[("titan-agent", OTHER, CURRENT)]] {
-            let (_directory, installation) = install(files);
-            assert_eq!(chosen(&installation, OWN), ["titan", "titan"]);
-            assert_eq!(chosen(&installation, OTHER), ["", ""]);
+    fn falls_back_to_full_program_without_matching_agent() {
+        for files in [&[][..], &[("titan-agent", NATIVE, STALE_HASH)], &[("titan-agent", FOREIGN, CURRENT_HASH)]] {
+            let (_dir, locator) = install(files);
+            assert_eq!(selected_names(&locator, NATIVE), ["titan", "titan"]);
+            assert_eq!(selected_names(&locator, FOREIGN), ["", ""]);
         }
     }
 
     #[test]
-    fn a_stale_agent_is_the_last_choice_for_another_target() {
-        let agent = ("titan-agent-aarch64-linux", OTHER, STALE);
-        assert_eq!(chosen(&install(&[agent]).1, OTHER), [agent.0; 2]);
-        let program = ("titan-aarch64-linux", OTHER, CURRENT);
-        assert_eq!(chosen(&install(&[agent, program]).1, OTHER), [program.0; 2]);
+    fn stale_agent_is_last_resort_for_foreign_target() {
+        let agent = ("titan-agent-aarch64-linux", FOREIGN, STALE_HASH);
+        assert_eq!(selected_names(&install(&[agent]).1, FOREIGN), [agent.0; 2]);
+        let program = ("titan-aarch64-linux", FOREIGN, CURRENT_HASH);
+        assert_eq!(selected_names(&install(&[agent, program]).1, FOREIGN), [program.0; 2]);
     }
 
     #[test]
-    fn a_program_that_is_not_for_linux_sends_only_installed_files() {
-        let (_directory, installation) = install(&[
-            ("titan-agent", OWN, CURRENT),
-            ("titan-agent-x86_64-linux", OWN, CURRENT),
-            ("titan-x86_64-linux", OWN, CURRENT),
+    fn non_linux_build_uploads_only_installed_files() {
+        let (_dir, locator) = install(&[
+            ("titan-agent", NATIVE, CURRENT_HASH),
+            ("titan-agent-x86_64-linux", NATIVE, CURRENT_HASH),
+            ("titan-x86_64-linux", NATIVE, CURRENT_HASH),
         ]);
-        let installation = Installation { image: None, ..installation };
-        assert_eq!(chosen(&installation, OWN), ["titan-agent-x86_64-linux", "titan-x86_64-linux"]);
+        let locator = ExecutableLocator { current_exe: None, ..locator };
+        assert_eq!(selected_names(&locator, NATIVE), ["titan-agent-x86_64-linux", "titan-x86_64-linux"]);
     }
 
     #[test]
-    fn files_of_other_users_are_ignored() {
-        let (_directory, installation) =
-            install(&[("titan-agent", OWN, CURRENT), ("titan-aarch64-linux", OTHER, CURRENT)]);
-        let installation = Installation { owners: Vec::new(), ..installation };
-        assert_eq!(chosen(&installation, OWN), ["titan", "titan"]);
-        assert_eq!(chosen(&installation, OTHER), ["", ""]);
+    fn ignores_files_owned_by_other_users() {
+        let (_dir, locator) =
+            install(&[("titan-agent", NATIVE, CURRENT_HASH), ("titan-aarch64-linux", FOREIGN, CURRENT_HASH)]);
+        let locator = ExecutableLocator { trusted_uids: Vec::new(), ..locator };
+        assert_eq!(selected_names(&locator, NATIVE), ["titan", "titan"]);
+        assert_eq!(selected_names(&locator, FOREIGN), ["", ""]);
     }
 
     #[test]
-    fn a_truncated_executable_is_refused() {
-        let (directory, installation) = install(&[("titan-agent", OWN, CURRENT)]);
-        let path = directory.path().join("titan-agent");
+    fn rejects_truncated_executable() {
+        let (dir, locator) = install(&[("titan-agent", NATIVE, CURRENT_HASH)]);
+        let path = dir.path().join("titan-agent");
         let mut bytes = fs::read(&path).unwrap();
         // One section header, which starts where the file ends.
         bytes[40] = bytes.len() as u8;
         bytes[60] = 1;
         fs::write(&path, &bytes).unwrap();
         assert!(read_binary(&path).unwrap_err().reason.contains("the file is truncated"));
-        assert_eq!(chosen(&installation, OWN), ["titan", "titan"]);
+        assert_eq!(selected_names(&locator, NATIVE), ["titan", "titan"]);
         fs::write(&path, [&bytes[..], &[0; 64]].concat()).unwrap();
-        assert_eq!(chosen(&installation, OWN), ["titan-agent", "titan"]);
+        assert_eq!(selected_names(&locator, NATIVE), ["titan-agent", "titan"]);
     }
 
     #[test]
-    fn a_text_file_is_no_agent() {
-        let (directory, installation) = install(&[]);
-        let path = directory.path().join("titan-agent");
-        fs::write(&path, CURRENT).unwrap();
+    fn rejects_non_elf_file() {
+        let (dir, locator) = install(&[]);
+        let path = dir.path().join("titan-agent");
+        fs::write(&path, CURRENT_HASH).unwrap();
         assert!(read_binary(&path).is_err());
-        assert_eq!(chosen(&installation, OWN), ["titan", "titan"]);
+        assert_eq!(selected_names(&locator, NATIVE), ["titan", "titan"]);
     }
 }

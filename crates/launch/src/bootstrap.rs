@@ -1,194 +1,220 @@
-//! Turns a shell into an agent. A script goes to the shell's stdin and answers on its stdout in lines with a marker. If
-//! the host lacks the agent, it is sent next. From there on the streams belong to the agent.
+//! Starts an agent from a shell on a host.
+//!
+//! Titan writes a script to the shell's stdin. The script replies on stdout, and prefixes each line with a marker to
+//! distinguish it from *noise*, such as the output of shell startup files. If the host has not cached the agent, Titan
+//! uploads it. The script then executes the agent, which inherits the shell's streams.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::path::PathBuf;
 
-use titan_agent::serve::{is_rendezvous_name, surroundings};
+use titan_agent::serve::{host_environment, is_rendezvous_name};
 use titan_config::cluster::Host;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::binaries::{Binaries, Binary, Executable};
-use super::parcel::{Packing, Upload};
-use super::{LaunchError, LaunchStats, Launching, Link, Shell, gateway, script};
+use super::binaries::{BinaryCache, ExecutableKind, HostBinary};
+use super::upload::{AgentUpload, UploadEncoding};
+use super::{AgentLink, HostShell, LaunchContext, LaunchError, LaunchStats, gateway, script};
 
-/// Most bytes that rc files may print before they must come to an end.
-const MAX_CHATTER_BYTES: usize = 256 << 10;
-/// Longest line of the script, in bytes. The rest of a longer one is dropped.
+/// Maximum amount of unmarked output, such as that of shell startup files, before the launch fails.
+const MAX_NOISE_BYTES: usize = 256 << 10;
+/// Maximum length of a marked line. Longer lines are truncated.
 const MAX_LINE_BYTES: usize = 16 << 10;
 
-/// Most facts that a probe reports.
+/// Maximum number of facts (key-value pairs) accepted from a script.
 const MAX_FACTS: usize = 100;
 
-/// Settings of a host that its agent needs.
+/// The parts of a host's configuration that are needed to start its agent.
 #[derive(Debug, Clone)]
-pub struct Requirements {
-    host: String,
+pub struct AgentSettings {
+    host_name: String,
     pub(super) agent: Option<PathBuf>,
     pub(super) env: BTreeMap<String, String>,
     pub(super) workdir: Option<PathBuf>,
 }
 
-impl Requirements {
-    pub fn of(host: &Host) -> Self {
-        Self { host: host.name.clone(), agent: host.agent.clone(), env: host.task_env(), workdir: host.workdir.clone() }
+impl AgentSettings {
+    pub fn from_host(host: &Host) -> Self {
+        Self {
+            host_name: host.name.clone(),
+            agent: host.agent.clone(),
+            env: host.task_env(),
+            workdir: host.workdir.clone(),
+        }
     }
 }
 
-/// Turns a shell into an agent, as soon as the shell is there. The agent's file is read while the login is under way.
+/// Waits for `shell` to open and starts an agent in it. The agent executable is loaded concurrently with the login.
 pub(crate) async fn start_agent(
-    shell: impl Future<Output = Result<Shell, LaunchError>>,
-    requirements: &Requirements,
-    launching: &Launching,
+    shell: impl Future<Output = Result<HostShell, LaunchError>>,
+    settings: &AgentSettings,
+    context: &LaunchContext,
     rendezvous: &str,
-) -> Result<Link, LaunchError> {
-    let binaries = launching.binaries.for_host(requirements.agent.as_deref(), executable_for(rendezvous));
+) -> Result<AgentLink, LaunchError> {
+    let binaries = context.binaries.for_host(settings.agent.as_deref(), executable_kind_for(rendezvous));
     let (shell, binaries) = tokio::join!(shell, binaries);
     let mut shell = shell?;
     let binaries = binaries?;
-    let marker = marker();
-    let Requirements { env, workdir, .. } = requirements;
-    let locale = launching.locale.as_ref().map(|locale| (surroundings::LOCALE.to_owned(), locale.lines_for(env)));
-    let own = env.iter().map(|(name, value)| (name.clone(), value.clone()));
-    let env = std::mem::take(&mut shell.sent).into_iter().chain(own).chain(locale).collect();
-    let text = script::start(&marker, rendezvous, &binaries, &env, workdir.as_deref(), launching.ssh.start_timeout);
-    let mut lines = Lines::new(&marker);
-    let sent = match converse(&mut shell, &mut lines, &text, &binaries, requirements).await {
-        Ok(sent) => sent,
-        Err(stop) => return Err(lines.explain(stop, &mut shell).await),
+    let marker = random_marker();
+    let AgentSettings { env, workdir, .. } = settings;
+    let locale = context
+        .locale
+        .as_ref()
+        .map(|locale| (host_environment::LOCALE_VARIABLE.to_owned(), locale.encode_for_host(env)));
+    let host_env = env.iter().map(|(name, value)| (name.clone(), value.clone()));
+    let env = std::mem::take(&mut shell.forwarded_env).into_iter().chain(host_env).chain(locale).collect();
+    let start_script =
+        script::start_script(&marker, rendezvous, &binaries, &env, workdir.as_deref(), context.ssh.start_timeout);
+    let mut line_reader = MarkedLineReader::new(&marker);
+    let sent_bytes = match run_start_script(&mut shell, &mut line_reader, &start_script, &binaries, settings).await {
+        Ok(sent_bytes) => sent_bytes,
+        Err(error) => return Err(line_reader.diagnose(error, &mut shell).await),
     };
-    Ok(Link {
-        reader: Box::new(io::Cursor::new(lines.bytes).chain(shell.reader)),
+    Ok(AgentLink {
+        reader: Box::new(io::Cursor::new(line_reader.buffer).chain(shell.reader)),
         writer: shell.writer,
         stderr: shell.stderr,
         guard: shell.guard,
-        stats: LaunchStats { login: shell.login, sent_bytes: Some(sent) },
+        stats: LaunchStats { login: shell.login_time, sent_bytes: Some(sent_bytes) },
     })
 }
 
-/// Returns the executable that serves a name. A gateway and a host daemon are not part of the agent.
-fn executable_for(name: &str) -> Executable {
-    if is_rendezvous_name(name) && name != gateway::NAME { Executable::Agent } else { Executable::Program }
+/// Returns the kind of executable that accepts `name` as its argument. The standalone agent includes neither the
+/// gateway nor the host daemon.
+fn executable_kind_for(name: &str) -> ExecutableKind {
+    if is_rendezvous_name(name) && name != gateway::MODE_ARG { ExecutableKind::Agent } else { ExecutableKind::Full }
 }
 
-/// Reason why there is no agent.
-pub enum Stop {
-    /// The streams ended too early, or carried too much.
-    Ended,
-    /// The reason is known.
-    Because(LaunchError),
+/// An error while communicating with a script.
+pub enum BootstrapError {
+    /// The script's output ended prematurely, or was abandoned because it had too many facts.
+    /// [`MarkedLineReader::diagnose`] determines the cause.
+    OutputEnded,
+    /// An error whose cause is already known.
+    Launch(LaunchError),
 }
 
-async fn converse(
-    shell: &mut Shell,
-    lines: &mut Lines,
-    text: &str,
-    binaries: &[Binary],
-    requirements: &Requirements,
-) -> Result<u64, Stop> {
-    say(shell, text.as_bytes()).await;
+/// Sends the start script and uploads the files that it requests. Returns the number of bytes uploaded.
+async fn run_start_script(
+    shell: &mut HostShell,
+    line_reader: &mut MarkedLineReader,
+    start_script: &str,
+    binaries: &[HostBinary],
+    settings: &AgentSettings,
+) -> Result<u64, BootstrapError> {
+    write_to_shell(shell, start_script.as_bytes()).await;
     let mut upload = None;
-    let mut earlier_bytes = 0;
+    let mut completed_upload_bytes = 0;
     loop {
-        let line = lines.next(&mut shell.reader).await?;
-        shell.is_there();
-        let (word, rest) = line.split_once(' ').unwrap_or((&line, ""));
-        let sent_bytes = earlier_bytes + upload.as_ref().map_or(0, Upload::sent_bytes);
-        match word {
+        let line = line_reader.next_line(&mut shell.reader).await?;
+        shell.mark_logged_in();
+        let (keyword, rest) = line.split_once(' ').unwrap_or((&line, ""));
+        let sent_bytes = completed_upload_bytes + upload.as_ref().map_or(0, AgentUpload::sent_bytes);
+        match keyword {
             "have" | "placed" => return Ok(sent_bytes),
             "want" | "library" => {
-                let strange = || Stop::Because(LaunchError::strange(&requirements.host, &line));
-                let (packing, file) = match rest.split_once(' ') {
-                    Some(("gzip", file)) => (Packing::Gzip, file),
-                    Some(("plain", file)) => (Packing::Plain, file),
-                    _ => return Err(strange()),
+                let unexpected_line =
+                    || BootstrapError::Launch(LaunchError::unexpected_output(&settings.host_name, &line));
+                let (encoding, file) = match rest.split_once(' ') {
+                    Some(("gzip", file)) => (UploadEncoding::Gzip, file),
+                    Some(("plain", file)) => (UploadEncoding::Plain, file),
+                    _ => return Err(unexpected_line()),
                 };
-                let parcel = if word == "want" {
+                let payload = if keyword == "want" {
                     let binary = binaries.iter().find(|binary| binary.uname == file);
-                    &binary.ok_or_else(|| Stop::Because(LaunchError::no_agent_for(file)))?.parcel
+                    &binary.ok_or_else(|| BootstrapError::Launch(LaunchError::missing_agent(file)))?.payload
                 } else {
                     // Only the executable for Titan's own target has libraries.
                     let mut libraries = binaries.iter().flat_map(|binary| &binary.libraries);
-                    &file.parse().ok().and_then(|index| libraries.nth(index)).ok_or_else(strange)?.parcel
+                    &file.parse().ok().and_then(|index| libraries.nth(index)).ok_or_else(unexpected_line)?.payload
                 };
-                earlier_bytes = sent_bytes;
-                send_piece(upload.insert(parcel.upload(packing)), shell).await;
+                completed_upload_bytes = sent_bytes;
+                send_next_chunk(upload.insert(payload.start_upload(encoding)), shell).await;
             }
-            "got" if let Some(upload) = &mut upload => send_piece(upload, shell).await,
-            "target" => return Err(Stop::Because(LaunchError::no_agent_for(rest))),
-            "nowhere" => return Err(Stop::Because(LaunchError::nowhere(rest))),
-            "failed" => return Err(Stop::Because(LaunchError::not_placed(rest))),
-            _ => return Err(Stop::Because(LaunchError::strange(&requirements.host, &line))),
+            "got" if let Some(upload) = &mut upload => send_next_chunk(upload, shell).await,
+            "target" => return Err(BootstrapError::Launch(LaunchError::missing_agent(rest))),
+            "nowhere" => return Err(BootstrapError::Launch(LaunchError::no_usable_cache_dir(rest))),
+            "failed" => return Err(BootstrapError::Launch(LaunchError::install_failed(rest))),
+            _ => return Err(BootstrapError::Launch(LaunchError::unexpected_output(&settings.host_name, &line))),
         }
     }
 }
 
-impl Shell {
-    /// Notes that the shell has said something: the login is over.
-    fn is_there(&mut self) {
-        self.permit = None;
-        if self.login.is_zero() {
-            self.login = self.begun.elapsed();
+impl HostShell {
+    /// Records that the login has completed. Called whenever the script prints a line.
+    fn mark_logged_in(&mut self) {
+        self.login_permit = None;
+        if self.login_time.is_zero() {
+            self.login_time = self.started_at.elapsed();
         }
     }
 }
 
-/// Sends the next piece of the agent. An error is ignored, since the host may have said why it takes no more, and that
-/// is read next.
-async fn send_piece(upload: &mut Upload, shell: &mut Shell) {
-    let _ = upload.next(&mut shell.writer).await;
+/// Sends the next chunk of an upload. Write errors are ignored, because the script's next line may report the actual
+/// cause.
+async fn send_next_chunk(upload: &mut AgentUpload, shell: &mut HostShell) {
+    let _ = upload.send_next_chunk(&mut shell.writer).await;
 }
 
-/// Writes to the shell. An error is ignored, since the host may have said why it takes no more, and that is read next.
-async fn say(shell: &mut Shell, bytes: &[u8]) {
+/// Writes to the shell's stdin. Write errors are ignored, because the shell's output may report the actual cause.
+async fn write_to_shell(shell: &mut HostShell, bytes: &[u8]) {
     if shell.writer.write_all(bytes).await.is_ok() {
         let _ = shell.writer.flush().await;
     }
 }
 
-/// Runs the probe in a shell and returns its facts.
+/// Runs the probe script and returns the facts that it reports about the host, such as the number of cores.
 pub async fn probe(
-    shell: &mut Shell,
-    requirements: &Requirements,
-    binaries: &Binaries,
+    shell: &mut HostShell,
+    settings: &AgentSettings,
+    binaries: &BinaryCache,
 ) -> Result<BTreeMap<String, String>, LaunchError> {
-    let binaries = binaries.for_host(requirements.agent.as_deref(), Executable::Agent).await?;
-    ask(shell, |marker| script::probe(marker, &binaries)).await
+    let binaries = binaries.for_host(settings.agent.as_deref(), ExecutableKind::Agent).await?;
+    query_facts(shell, |marker| script::probe_script(marker, &binaries)).await
 }
 
-/// Returns the folders that titan keeps on a host, each with its size in bytes. With `removes` they are deleted. Fails if a batch runs from one.
-pub async fn clean(shell: &mut Shell, removes: bool) -> Result<Vec<(String, u64)>, LaunchError> {
-    let facts = ask(shell, |marker| script::clean(marker, removes)).await?;
+/// Returns the path and the size in bytes of each of Titan's cache directories on a host, and deletes them if `delete`
+/// is set.
+///
+/// Fails if `delete` is set and a running batch uses one of the directories.
+pub async fn clean(shell: &mut HostShell, delete: bool) -> Result<Vec<(String, u64)>, LaunchError> {
+    let facts = query_facts(shell, |marker| script::clean_script(marker, delete)).await?;
     if facts.contains_key("busy") {
-        return Err(LaunchError::lost("cache not removed: a batch is running on this host"));
+        return Err(LaunchError::unreachable("cache not removed: a batch is running on this host"));
     }
-    let folder = |value: String| {
+    let parse_dir = |value: String| {
         let (kib, path) = value.split_once(' ')?;
         Some((path.to_owned(), kib.parse::<u64>().ok()?.saturating_mul(1 << 10)))
     };
-    Ok(facts.into_values().filter_map(folder).collect())
+    Ok(facts.into_values().filter_map(parse_dir).collect())
 }
 
-/// Runs the script that is made for a marker, and returns its facts.
-async fn ask(shell: &mut Shell, script: impl FnOnce(&str) -> String) -> Result<BTreeMap<String, String>, LaunchError> {
-    let marker = marker();
-    let mut lines = Lines::new(&marker);
-    match read_facts(shell, &mut lines, &script(&marker)).await {
+/// Runs the script that `build_script` returns for a fresh marker, and collects the facts that it reports.
+async fn query_facts(
+    shell: &mut HostShell,
+    build_script: impl FnOnce(&str) -> String,
+) -> Result<BTreeMap<String, String>, LaunchError> {
+    let marker = random_marker();
+    let mut line_reader = MarkedLineReader::new(&marker);
+    match read_facts(shell, &mut line_reader, &build_script(&marker)).await {
         Ok(facts) => Ok(facts),
-        Err(stop) => Err(lines.explain(stop, shell).await),
+        Err(error) => Err(line_reader.diagnose(error, shell).await),
     }
 }
 
-async fn read_facts(shell: &mut Shell, lines: &mut Lines, text: &str) -> Result<BTreeMap<String, String>, Stop> {
-    say(shell, text.as_bytes()).await;
+async fn read_facts(
+    shell: &mut HostShell,
+    line_reader: &mut MarkedLineReader,
+    script: &str,
+) -> Result<BTreeMap<String, String>, BootstrapError> {
+    write_to_shell(shell, script.as_bytes()).await;
     let mut facts = BTreeMap::new();
     loop {
-        let line = lines.next(&mut shell.reader).await?;
-        shell.is_there();
+        let line = line_reader.next_line(&mut shell.reader).await?;
+        shell.mark_logged_in();
         if facts.len() > MAX_FACTS {
-            return Err(Stop::Ended);
+            return Err(BootstrapError::OutputEnded);
         }
         match line.split(' ').collect::<Vec<_>>()[..] {
             ["end"] => return Ok(facts),
@@ -198,71 +224,70 @@ async fn read_facts(shell: &mut Shell, lines: &mut Lines, text: &str) -> Result<
     }
 }
 
-/// Returns a random word that no rc file prints by chance.
-fn marker() -> String {
+/// Returns a random marker that shell startup files will not print by accident.
+fn random_marker() -> String {
     format!("titan-{:016x}-{:x}", RandomState::new().hash_one(0), std::process::id())
 }
 
-/// Finds the script's lines in what comes from the host, whatever else is printed before or between them.
-pub(super) struct Lines {
+/// Extracts the lines that start with a marker from a shell's output, skipping any noise around them.
+pub(super) struct MarkedLineReader {
     marker: Vec<u8>,
-    /// Bytes that came and belong to no line yet. After the last line they are the agent's.
-    bytes: Vec<u8>,
-    /// Text that was printed besides the script's lines.
-    chatter: Vec<u8>,
-    /// True once a line of the script has come.
-    heard: bool,
+    /// Bytes that have been read but not parsed. Any bytes after the script's last line are the agent's output.
+    buffer: Vec<u8>,
+    /// All output so far that was not part of a marked line.
+    noise: Vec<u8>,
+    has_read_line: bool,
 }
 
-impl Lines {
+impl MarkedLineReader {
     pub(super) fn new(marker: &str) -> Self {
-        Self { marker: format!("{marker} ").into_bytes(), bytes: Vec::new(), chatter: Vec::new(), heard: false }
+        Self { marker: format!("{marker} ").into_bytes(), buffer: Vec::new(), noise: Vec::new(), has_read_line: false }
     }
 
-    pub(super) async fn next(
+    pub(super) async fn next_line(
         &mut self,
         reader: &mut (impl tokio::io::AsyncRead + Unpin + ?Sized),
-    ) -> Result<String, Stop> {
+    ) -> Result<String, BootstrapError> {
         loop {
             if let Some(line) = self.take_line() {
                 return Ok(line);
             }
-            if self.chatter.len() > MAX_CHATTER_BYTES || self.bytes.len() > MAX_CHATTER_BYTES {
-                return Err(Stop::Because(LaunchError::endless(MAX_CHATTER_BYTES)));
+            if self.noise.len() > MAX_NOISE_BYTES || self.buffer.len() > MAX_NOISE_BYTES {
+                return Err(BootstrapError::Launch(LaunchError::too_much_output(MAX_NOISE_BYTES)));
             }
-            let mut buffer = [0; 4 << 10];
-            match reader.read(&mut buffer).await {
-                Ok(length @ 1..) => self.bytes.extend_from_slice(&buffer[..length]),
+            let mut chunk = [0; 4 << 10];
+            match reader.read(&mut chunk).await {
+                Ok(length @ 1..) => self.buffer.extend_from_slice(&chunk[..length]),
                 Ok(0) | Err(_) => {
-                    self.chatter.append(&mut self.bytes);
-                    return Err(Stop::Ended);
+                    self.noise.append(&mut self.buffer);
+                    return Err(BootstrapError::OutputEnded);
                 }
             }
         }
     }
 
     fn take_line(&mut self) -> Option<String> {
-        let start = self.bytes.windows(self.marker.len()).position(|window| window == self.marker)?;
-        let text = &self.bytes[start + self.marker.len()..];
+        let start = self.buffer.windows(self.marker.len()).position(|window| window == self.marker)?;
+        let text = &self.buffer[start + self.marker.len()..];
         let length = text.iter().position(|&byte| byte == b'\n')?;
         let line = String::from_utf8_lossy(&text[..length.min(MAX_LINE_BYTES)]).into_owned();
         let end = start + self.marker.len() + length + 1;
-        self.chatter.extend(self.bytes.drain(..end).take(start));
-        self.heard = true;
+        self.noise.extend(self.buffer.drain(..end).take(start));
+        self.has_read_line = true;
         Some(line)
     }
 
-    /// Finds out why the script has stopped.
-    async fn explain(&self, stop: Stop, shell: &mut Shell) -> LaunchError {
-        if let Stop::Because(error) = stop {
+    /// Converts `error` into a [`LaunchError`], using the shell's stderr and unmarked output to determine the cause.
+    async fn diagnose(&self, error: BootstrapError, shell: &mut HostShell) -> LaunchError {
+        if let BootstrapError::Launch(error) = error {
             return error;
         }
         let stderr = shell.stderr.wait_for_text().await;
-        let chatter = String::from_utf8_lossy(&self.chatter);
-        match (&shell.login_by_ssh, &shell.command) {
-            (Some(login), _) if !self.heard && login.has_failed() => login.why(&stderr).await,
-            (_, Some(command)) => LaunchError::command_ended(command, &stderr, &chatter),
-            _ => LaunchError::ended(&stderr, &chatter),
+        let noise = String::from_utf8_lossy(&self.noise);
+        match (&shell.ssh_login, &shell.host_command) {
+            (Some(login), _) if !self.has_read_line && login.has_failed() => login.diagnose(&stderr).await,
+            (_, Some(command)) => LaunchError::command_exited(command, &stderr, &noise),
+            _ => LaunchError::shell_exited(&stderr, &noise),
         }
     }
 }
@@ -272,19 +297,19 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn lines_are_found_behind_chatter_and_the_rest_is_left() {
-        let mut lines = Lines::new("mark");
+    async fn skips_noise_and_buffers_bytes_after_marked_line() {
+        let mut line_reader = MarkedLineReader::new("mark");
         let mut stream: &[u8] = b"Welcome!\nno newline at the endmark have /x y\nTITAN...";
-        let line = lines.next(&mut stream).await.unwrap_or_default();
+        let line = line_reader.next_line(&mut stream).await.unwrap_or_default();
         assert_eq!(line, "have /x y");
-        assert_eq!(lines.chatter, b"Welcome!\nno newline at the end");
-        assert_eq!(lines.bytes, b"TITAN...");
+        assert_eq!(line_reader.noise, b"Welcome!\nno newline at the end");
+        assert_eq!(line_reader.buffer, b"TITAN...");
     }
 
     #[tokio::test]
-    async fn endless_chatter_is_given_up() {
-        let mut lines = Lines::new("mark");
+    async fn fails_on_unbounded_noise() {
+        let mut line_reader = MarkedLineReader::new("mark");
         let mut stream = tokio::io::repeat(b'x');
-        assert!(lines.next(&mut stream).await.is_err());
+        assert!(line_reader.next_line(&mut stream).await.is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! A process on this machine whose streams lead to a host. It is started here, its stderr is kept, and it is ended here.
+//! Spawns and stops the local processes, such as `ssh`, whose stdin and stdout connect Titan to a host.
 
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -13,89 +13,89 @@ use titan_store::system::boxed;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::{Child, Command};
 
-use super::control::{GENTLE, Noted};
-use super::{BoxFuture, ControlDirectory, LaunchError, LinkGuard, Shell};
+use super::control_dir::{GRACEFUL_PREFIX, PidFile};
+use super::{BoxFuture, ControlDirectory, HostShell, LaunchError, LinkGuard};
 
-/// Bytes of stderr that are kept. These are the last ones, where reasons stand.
-const TAIL_BYTES: usize = 8 << 10;
-/// Size of a large pipe in bytes: the most that Linux usually allows every user.
-const PIPE_BYTES: usize = 1 << 20;
-/// Most connections that get large pipes. The system also bounds what all pipes of a user hold, and beyond that bound
-/// gives only small ones.
-const MAX_WIDE: usize = 8;
-/// Time that a process may take to end after SIGTERM, and time between two looks whether it has.
-const GENTLE_SPAN: Duration = Duration::from_secs(5);
-const GENTLE_LOOK: Duration = Duration::from_millis(20);
-/// Time that a reason may take to arrive after the stream has ended.
+/// Maximum amount of stderr to retain. Older output is discarded, because the cause of a failure is printed last.
+const MAX_TAIL_BYTES: usize = 8 << 10;
+/// Capacity of an enlarged pipe. This is Linux's default limit for unprivileged users.
+const LARGE_PIPE_BYTES: usize = 1 << 20;
+/// Maximum number of connections whose pipes are enlarged. Linux also limits the total capacity of a user's pipes, and
+/// creates only small pipes once that limit is exceeded.
+const MAX_LARGE_PIPE_CONNECTIONS: usize = 8;
+/// Time between SIGTERM and SIGKILL.
+const TERMINATE_TIMEOUT: Duration = Duration::from_secs(5);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How long to wait for stderr to close, since an error message may arrive after stdout has closed.
 const EOF_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The end of what a process writes to its stderr.
+/// The most recent stderr output of a process.
 #[derive(Clone)]
 pub struct StderrTail {
     bytes: Arc<Mutex<Vec<u8>>>,
-    ended: tokio::sync::watch::Receiver<bool>,
+    eof_rx: tokio::sync::watch::Receiver<bool>,
 }
 
 impl StderrTail {
-    /// Reads the stream until it ends, in the background.
-    pub fn read(mut stream: impl AsyncRead + Send + Unpin + 'static) -> Self {
+    /// Spawns a background task that reads `stream` until EOF.
+    pub fn capture(mut stream: impl AsyncRead + Send + Unpin + 'static) -> Self {
         let bytes = Arc::new(Mutex::new(Vec::new()));
-        let (end, ended) = tokio::sync::watch::channel(false);
-        let kept = Arc::clone(&bytes);
+        let (eof_tx, eof_rx) = tokio::sync::watch::channel(false);
+        let tail = Arc::clone(&bytes);
         tokio::spawn(boxed(async move {
             let mut buffer = [0; 1 << 10];
             while let Ok(length @ 1..) = stream.read(&mut buffer).await {
-                let mut kept = lock(&kept);
-                kept.extend_from_slice(&buffer[..length]);
-                let surplus = kept.len().saturating_sub(TAIL_BYTES);
-                kept.drain(..surplus);
+                let mut tail = lock(&tail);
+                tail.extend_from_slice(&buffer[..length]);
+                let excess = tail.len().saturating_sub(MAX_TAIL_BYTES);
+                tail.drain(..excess);
             }
-            let _ = end.send(true);
+            let _ = eof_tx.send(true);
         }));
-        Self { bytes, ended }
+        Self { bytes, eof_rx }
     }
 
-    /// Waits until the stream has ended, but only for a moment, and returns what was kept.
+    /// Waits up to [`EOF_TIMEOUT`] for the stream to close, then returns the captured output.
     pub async fn wait_for_text(&mut self) -> String {
-        let _ = tokio::time::timeout(EOF_TIMEOUT, self.ended.wait_for(|ended| *ended)).await;
+        let _ = tokio::time::timeout(EOF_TIMEOUT, self.eof_rx.wait_for(|is_eof| *is_eof)).await;
         String::from_utf8_lossy(&lock(&self.bytes)).into_owned()
     }
 }
 
-/// Way in which a process is ended that isn't needed any more.
+/// How to stop a child process that is no longer needed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Ending {
-    /// At once.
+pub(super) enum StopMode {
+    /// Send SIGKILL immediately.
     Kill,
-    /// By SIGTERM first, since it has something elsewhere that only it can end.
-    Gentle,
+    /// Send SIGTERM first, so that the process can release its remote resources.
+    Graceful,
 }
 
-/// A child process. When this is dropped, the child is ended with all that it started in its own group.
+/// Owns a child process, and stops its entire process group when dropped.
 struct ChildGuard {
-    /// None: it was left to [`ChildGuard::end_gently`].
+    /// `None` once [`ChildGuard::terminate`] has moved the child to a background thread.
     child: Option<Child>,
-    ending: Ending,
-    _noted: Option<Noted>,
+    stop_mode: StopMode,
+    _pid_file: Option<PidFile>,
 }
 
 impl ChildGuard {
-    /// Waits in a thread of its own until the child has ended, and kills it if that takes too long.
-    fn end_gently(&mut self, group: Pid) {
-        let (Some(mut child), noted) = (self.child.take(), self._noted.take()) else { return };
+    /// Sends SIGTERM to `group`, and spawns a thread that sends SIGKILL if the child does not exit in time.
+    fn terminate(&mut self, group: Pid) {
+        let (Some(mut child), pid_file) = (self.child.take(), self._pid_file.take()) else { return };
         let _ = kill_process_group(group, Signal::TERM);
-        let wait = move || {
-            let deadline = Instant::now() + GENTLE_SPAN;
+        let wait_for_exit = move || {
+            let deadline = Instant::now() + TERMINATE_TIMEOUT;
             while matches!(child.try_wait(), Ok(None)) {
                 if Instant::now() >= deadline {
                     let _ = kill_process_group(group, Signal::KILL);
                 }
-                std::thread::sleep(GENTLE_LOOK);
+                std::thread::sleep(EXIT_POLL_INTERVAL);
             }
-            drop(noted);
+            drop(pid_file);
         };
-        // Without a thread the child is killed.
-        let _ = std::thread::Builder::new().name("ending".to_owned()).spawn(wait);
+        // If the thread cannot be spawned, the closure is dropped, which kills the child.
+        let _ = std::thread::Builder::new().name("ending".to_owned()).spawn(wait_for_exit);
     }
 }
 
@@ -110,75 +110,83 @@ impl LinkGuard for ChildGuard {
 
 impl Drop for ChildGuard {
     fn drop(&mut self) {
-        // There is no pid once the child was waited for: from then on the number may belong to another process.
+        // `Child::id` returns `None` once the child has been reaped, because its pid may have been reused.
         let pid = self.child.as_ref().and_then(Child::id).and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?));
         let Some(pid) = pid else { return };
-        match self.ending {
-            Ending::Kill => drop(kill_process_group(pid, Signal::KILL)),
-            Ending::Gentle => self.end_gently(pid),
+        match self.stop_mode {
+            StopMode::Kill => drop(kill_process_group(pid, Signal::KILL)),
+            StopMode::Graceful => self.terminate(pid),
         }
     }
 }
 
-/// True if a shell would find a program of that name.
-pub fn is_program(name: &str) -> bool {
-    let paths = std::env::var_os("PATH").unwrap_or_default();
+/// Returns `true` if `name` is a path to a file, or the name of a file on the `PATH`.
+pub fn program_exists(name: &str) -> bool {
+    let path_var = std::env::var_os("PATH").unwrap_or_default();
     match name.contains('/') {
         true => std::path::Path::new(name).is_file(),
-        false => std::env::split_paths(&paths).any(|folder| folder.join(name).is_file()),
+        false => std::env::split_paths(&path_var).any(|dir| dir.join(name).is_file()),
     }
 }
 
-/// Prepares a program to run in a session of its own: no terminal reaches it, and it reaches none to ask anything.
-pub fn detached(program: &str) -> Command {
+/// Returns a command that runs `program` in a new session, where it can neither receive terminal signals nor prompt the
+/// user.
+pub fn detached_command(program: &str) -> Command {
     let mut command = Command::new(program);
     titan_platform::signals::start_new_session(command.as_std_mut());
     command.env("SSH_ASKPASS_REQUIRE", "never");
     command
 }
 
-/// Enlarges the pipes of the first few connections, so that the processes at their other ends are woken less often. If
-/// the system refuses, the pipes stay as they are.
-pub(super) fn widen(pipes: [BorrowedFd<'_>; 2]) {
-    static WIDE: AtomicUsize = AtomicUsize::new(0);
-    if WIDE.fetch_add(1, Ordering::Relaxed) >= MAX_WIDE {
+/// Enlarges the pipes of the first few connections to reduce context switches. Failures are ignored.
+pub(super) fn enlarge_pipes(pipes: [BorrowedFd<'_>; 2]) {
+    static CONNECTION_COUNT: AtomicUsize = AtomicUsize::new(0);
+    if CONNECTION_COUNT.fetch_add(1, Ordering::Relaxed) >= MAX_LARGE_PIPE_CONNECTIONS {
         return;
     }
     for pipe in pipes {
-        titan_platform::fs::enlarge_pipe(pipe, PIPE_BYTES);
+        titan_platform::fs::enlarge_pipe(pipe, LARGE_PIPE_BYTES);
     }
 }
 
-/// Starts a command with all three streams piped. Its process is noted in `control`, if that is given, for the guard.
-pub(crate) fn spawn(command: Command, program: &str, control: Option<&ControlDirectory>) -> Result<Shell, LaunchError> {
-    spawn_with(command, program, control, Ending::Kill)
+/// Spawns `command` with piped stdio.
+///
+/// If `control_dir` is given, the process is registered there so that it is killed even if Titan crashes.
+pub(crate) fn spawn_shell(
+    command: Command,
+    program: &str,
+    control_dir: Option<&ControlDirectory>,
+) -> Result<HostShell, LaunchError> {
+    spawn_shell_with(command, program, control_dir, StopMode::Kill)
 }
 
-/// Does the same with a process that is ended in this way.
-pub(super) fn spawn_with(
+/// Like [`spawn_shell`], but with a custom [`StopMode`].
+pub(super) fn spawn_shell_with(
     mut command: Command,
     program: &str,
-    control: Option<&ControlDirectory>,
-    ending: Ending,
-) -> Result<Shell, LaunchError> {
-    let begun = Instant::now();
+    control_dir: Option<&ControlDirectory>,
+    stop_mode: StopMode,
+) -> Result<HostShell, LaunchError> {
+    let started_at = Instant::now();
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
-    let mut child = command.spawn().map_err(|error| LaunchError::no_program(program, &error))?;
+    let mut child = command.spawn().map_err(|error| LaunchError::spawn_failed(program, &error))?;
     let streams = child.stdin.take().zip(child.stdout.take()).zip(child.stderr.take());
     let ((stdin, stdout), stderr) = streams.expect("all three streams are piped");
-    widen([stdin.as_fd(), stdout.as_fd()]);
-    let kind = if ending == Ending::Gentle { GENTLE } else { "child" };
-    let noted = control.zip(child.id()).map(|(control, pid)| control.note(&format!("{kind}-{pid}"), pid));
-    Ok(Shell {
+    enlarge_pipes([stdin.as_fd(), stdout.as_fd()]);
+    let prefix = if stop_mode == StopMode::Graceful { GRACEFUL_PREFIX } else { "child" };
+    let pid_file = control_dir
+        .zip(child.id())
+        .map(|(control_dir, pid)| control_dir.register_process(&format!("{prefix}-{pid}"), pid));
+    Ok(HostShell {
         reader: Box::new(stdout),
         writer: Box::new(stdin),
-        stderr: StderrTail::read(stderr),
-        guard: Box::new(ChildGuard { child: Some(child), ending, _noted: noted }),
-        sent: BTreeMap::new(),
-        login: Duration::ZERO,
-        begun,
-        permit: None,
-        login_by_ssh: None,
-        command: None,
+        stderr: StderrTail::capture(stderr),
+        guard: Box::new(ChildGuard { child: Some(child), stop_mode, _pid_file: pid_file }),
+        forwarded_env: BTreeMap::new(),
+        login_time: Duration::ZERO,
+        started_at,
+        login_permit: None,
+        ssh_login: None,
+        host_command: None,
     })
 }

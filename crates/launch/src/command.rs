@@ -1,41 +1,46 @@
-//! Any command that gives a shell on its stdin: `docker exec -i c1 sh`, `kubectl exec -i pod -- sh`.
+//! Launches an agent through a custom command that opens a shell, such as `docker exec -i c1 sh` or
+//! `kubectl exec -i pod -- sh`.
 
 use tokio::process;
 
-use super::bootstrap::{self, Requirements};
-use super::child::Ending;
-use super::{BoxFuture, LaunchError, Launcher, Launching, Link, Shell, child};
+use super::bootstrap::{self, AgentSettings};
+use super::child::StopMode;
+use super::{AgentLink, BoxFuture, HostShell, LaunchContext, LaunchError, Launcher, child};
 use titan_config::cluster::Host;
 
-/// Starts a command and bootstraps over it exactly as over ssh.
-pub(crate) struct Command {
-    words: Vec<String>,
-    requirements: Requirements,
+/// Runs the host's `command` and bootstraps the agent in the resulting shell, in the same way as over ssh.
+pub(crate) struct CommandLauncher {
+    args: Vec<String>,
+    settings: AgentSettings,
 }
 
-impl Command {
-    pub(crate) fn new(host: &Host, words: &[String]) -> Self {
-        Self { words: words.to_vec(), requirements: Requirements::of(host) }
+impl CommandLauncher {
+    pub(crate) fn new(host: &Host, args: &[String]) -> Self {
+        Self { args: args.to_vec(), settings: AgentSettings::from_host(host) }
     }
 
-    fn start(&self, launching: &Launching) -> Result<Shell, LaunchError> {
-        let mut command = process::Command::new(&self.words[0]);
-        command.args(&self.words[1..]).process_group(0);
-        if let Some(folder) = &launching.folder {
-            command.current_dir(folder);
+    fn spawn_shell(&self, context: &LaunchContext) -> Result<HostShell, LaunchError> {
+        let mut command = process::Command::new(&self.args[0]);
+        command.args(&self.args[1..]).process_group(0);
+        if let Some(dir) = &context.working_dir {
+            command.current_dir(dir);
         }
-        // It may have begun something elsewhere, as `srun` does.
-        let shell = child::spawn_with(command, &self.words[0], None, Ending::Gentle)?;
-        Ok(Shell { command: Some(self.words.clone()), ..shell })
+        // The command may need to release remote resources when it is stopped, as `srun` does.
+        let shell = child::spawn_shell_with(command, &self.args[0], None, StopMode::Graceful)?;
+        Ok(HostShell { host_command: Some(self.args.clone()), ..shell })
     }
 }
 
-impl Launcher for Command {
-    fn launch<'a>(&'a self, launching: &'a Launching, rendezvous: &'a str) -> BoxFuture<'a, Result<Link, LaunchError>> {
-        Box::pin(bootstrap::start_agent(async { self.start(launching) }, &self.requirements, launching, rendezvous))
+impl Launcher for CommandLauncher {
+    fn launch<'a>(
+        &'a self,
+        context: &'a LaunchContext,
+        rendezvous: &'a str,
+    ) -> BoxFuture<'a, Result<AgentLink, LaunchError>> {
+        Box::pin(bootstrap::start_agent(async { self.spawn_shell(context) }, &self.settings, context, rendezvous))
     }
 
-    fn shell<'a>(&'a self, launching: &'a Launching) -> BoxFuture<'a, Result<Shell, LaunchError>> {
-        Box::pin(async { self.start(launching) })
+    fn shell<'a>(&'a self, context: &'a LaunchContext) -> BoxFuture<'a, Result<HostShell, LaunchError>> {
+        Box::pin(async { self.spawn_shell(context) })
     }
 }

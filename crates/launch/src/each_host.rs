@@ -6,55 +6,55 @@ use std::time::Duration;
 use titan_config::cluster::{Cluster, Host};
 use tokio::task::JoinSet;
 
-use crate::gate::jittered;
-use crate::prompt::Deadline;
-use crate::{LaunchError, LaunchErrorKind, Launching};
+use crate::login_limiter::with_jitter;
+use crate::prompt::LaunchDeadline;
+use crate::{LaunchContext, LaunchError, LaunchErrorKind};
 
-/// Approximate wait before the next login at an sshd that has too many under way.
-const BUSY_WAIT: Duration = Duration::from_millis(500);
+/// Average delay before retrying a login to an sshd that has too many pending logins.
+const BUSY_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// A host's name, and its answer.
-pub type Answer<T> = (String, Result<T, LaunchError>);
+/// A host's name and the result of an operation on that host.
+pub type HostResult<T> = (String, Result<T, LaunchError>);
 
-/// Runs `act` on all hosts side by side, and returns the results in the order of the hosts.
+/// Runs `operation` on all hosts concurrently, and returns the results in the cluster's host order.
 pub async fn on_each_host<T, F>(
     cluster: &Cluster,
-    launching: &Arc<Launching>,
-    act: impl Fn(Host, Arc<Launching>) -> F + Clone + Send + Sync + 'static,
-) -> Vec<Answer<T>>
+    context: &Arc<LaunchContext>,
+    operation: impl Fn(Host, Arc<LaunchContext>) -> F + Clone + Send + Sync + 'static,
+) -> Vec<HostResult<T>>
 where
     T: Send + 'static,
     F: Future<Output = Result<T, LaunchError>> + Send,
 {
-    let mut acts: JoinSet<(usize, String, Result<T, LaunchError>)> = JoinSet::new();
-    for (number, host) in cluster.hosts.iter().cloned().enumerate() {
-        let launching = Arc::clone(launching);
-        let act = act.clone();
-        acts.spawn(async move {
+    let mut tasks: JoinSet<(usize, String, Result<T, LaunchError>)> = JoinSet::new();
+    for (index, host) in cluster.hosts.iter().cloned().enumerate() {
+        let context = Arc::clone(context);
+        let operation = operation.clone();
+        tasks.spawn(async move {
             let name = host.name.clone();
-            let span = launching.ssh.start_timeout;
-            let result = until_let_in(span, || act(host.clone(), Arc::clone(&launching))).await;
-            (number, name, result)
+            let timeout = context.ssh.start_timeout;
+            let result = retry_while_busy(timeout, || operation(host.clone(), Arc::clone(&context))).await;
+            (index, name, result)
         });
     }
-    let mut acts = acts.join_all().await;
-    titan_collections::sort_by_key(&mut acts, |(number, ..)| *number);
-    acts.into_iter().map(|(_, name, result)| (name, result)).collect()
+    let mut results = tasks.join_all().await;
+    titan_collections::sort_by_key(&mut results, |(index, ..)| *index);
+    results.into_iter().map(|(_, name, result)| (name, result)).collect()
 }
 
-/// Repeats `act` while the sshd is busy, at slightly different times, for as long as a start may take.
-async fn until_let_in<T, F>(span: Duration, act: impl Fn() -> F) -> Result<T, LaunchError>
+/// Retries `operation` with a jittered delay while sshd is busy, for at most `timeout`.
+async fn retry_while_busy<T, F>(timeout: Duration, operation: impl Fn() -> F) -> Result<T, LaunchError>
 where
     F: Future<Output = Result<T, LaunchError>>,
 {
-    let deadline = Deadline::after(span);
-    let mut last = LaunchError::too_slow(span);
-    while let Ok(result) = deadline.run(act()).await {
+    let deadline = LaunchDeadline::after(timeout);
+    let mut last_error = LaunchError::timed_out(timeout);
+    while let Ok(result) = deadline.run(operation()).await {
         match result {
-            Err(error) if error.kind == LaunchErrorKind::Busy => last = error,
+            Err(error) if error.kind == LaunchErrorKind::Busy => last_error = error,
             result => return result,
         }
-        tokio::time::sleep(jittered(BUSY_WAIT)).await;
+        tokio::time::sleep(with_jitter(BUSY_RETRY_DELAY)).await;
     }
-    Err(last)
+    Err(last_error)
 }

@@ -1,34 +1,34 @@
-//! Fuzz target: what a host's shell says before an agent does.
+//! Fuzzes the parser for the output that a host's shell prints before the agent starts.
 
 use titan_fuzz::{check, draw, mutate, with_memory_limit};
 
-use super::bootstrap::Lines;
+use super::bootstrap::MarkedLineReader;
 
-/// Bound on memory: twice what rc files may print, and the buffers that hold it while they grow.
-const BOUND_BYTES: usize = 4 << 20;
+/// Allows for twice the limit on unmarked output, plus the overhead of growing the buffers.
+const MEMORY_LIMIT_BYTES: usize = 4 << 20;
 
-fn said() -> Vec<u8> {
-    let pieces =
+fn arbitrary_output() -> Vec<u8> {
+    let fragments =
         ["mark ", "have", "want Linux x86_64", "placed", "failed ", "\n", "\r", "mar", "k", "\u{1b}[2J", "TITAN\r\n"];
-    let mut said = draw::text(&pieces, 30).into_bytes();
-    mutate::bytes(&mut said);
+    let mut output = draw::text(&fragments, 30).into_bytes();
+    mutate::bytes(&mut output);
     if draw::one_in(100) {
-        let long = draw::text(&pieces, 3).repeat(draw::below(100_000));
-        said.extend(long.into_bytes());
+        let long_text = draw::text(&fragments, 3).repeat(draw::below(100_000));
+        output.extend(long_text.into_bytes());
     }
-    said
+    output
 }
 
 #[test]
-fn lines_of_hosts() {
+fn marked_lines_in_shell_output() {
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     check!(|| {
-        let said = said();
-        with_memory_limit(BOUND_BYTES + 4 * said.len(), || {
-            let mut lines = Lines::new("mark");
-            let mut stream = &said[..];
+        let output = arbitrary_output();
+        with_memory_limit(MEMORY_LIMIT_BYTES + 4 * output.len(), || {
+            let mut lines = MarkedLineReader::new("mark");
+            let mut stream = &output[..];
             runtime.block_on(async {
-                while let Ok(line) = lines.next(&mut stream).await {
+                while let Ok(line) = lines.next_line(&mut stream).await {
                     assert!(!line.contains('\n'));
                 }
             });

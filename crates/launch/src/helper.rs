@@ -1,4 +1,4 @@
-//! The client of [`titan_proto::helper`]: sends requests to a host outside a session.
+//! The client side of [`titan_proto::helper`], which sends requests to a host outside an agent session.
 
 use std::io;
 use std::time::Duration;
@@ -6,40 +6,42 @@ use std::time::Duration;
 use titan_config::cluster::{Host, Reach};
 use titan_config::text::printable;
 use titan_proto::codec;
-use titan_proto::helper::{self, Reply, Request};
+use titan_proto::helper::{self, HelperReply, HelperRequest};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
-use super::{LaunchError, Launching, Link, launcher_for};
+use super::{AgentLink, LaunchContext, LaunchError, launcher_for};
 
 /// Maximum time for which a transfer may stall.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A connection to a host.
-pub struct Helper(Link);
+/// A connection to an agent that runs in helper mode.
+pub struct HelperClient(AgentLink);
 
-/// Why a request has failed.
+/// An error from a helper request.
 #[derive(Debug, thiserror::Error)]
 pub enum HelperError {
     #[error(transparent)]
     Launch(#[from] LaunchError),
-    /// The host has answered with an error.
+    /// The request could not be encoded, or the host replied with an error.
     #[error("{0}")]
-    Failed(String),
+    RequestFailed(String),
     /// The connection is no longer usable.
     #[error("connection lost: {0}")]
-    Lost(String),
+    ConnectionLost(String),
 }
 
 impl HelperError {
-    pub fn unexpected() -> Self {
-        Self::Lost("the agent sent an unexpected reply".to_owned())
+    pub fn unexpected_reply() -> Self {
+        Self::ConnectionLost("the agent sent an unexpected reply".to_owned())
     }
 }
 
-/// Returns the machine that stands for the nodes of a Slurm pool: its login node or this one, which shares its home directory
-/// with them.
-pub fn without_allocation(host: &Host) -> Host {
+/// Returns a host that can access the files of `host` without a Slurm allocation.
+///
+/// Slurm nodes share their home directory with the machine that submits their jobs, so for them this is the login node
+/// or the local machine. Any other host is returned unchanged.
+pub fn storage_host(host: &Host) -> Host {
     match host.reach {
         Reach::Slurm(_) => {
             host.login_node().unwrap_or_else(|| Host { reach: Reach::Local, agent: None, ..host.clone() })
@@ -48,47 +50,48 @@ pub fn without_allocation(host: &Host) -> Host {
     }
 }
 
-impl Helper {
-    pub async fn connect(host: &Host, launching: &Launching) -> Result<Self, HelperError> {
-        let launcher = launcher_for(&Host { workdir: None, ..host.clone() }, &launching.ssh);
-        Ok(Self(launcher.launch(launching, helper::NAME).await?))
+impl HelperClient {
+    pub async fn connect(host: &Host, context: &LaunchContext) -> Result<Self, HelperError> {
+        let launcher = launcher_for(&Host { workdir: None, ..host.clone() }, &context.ssh);
+        Ok(Self(launcher.launch(context, helper::HELPER_MODE_ARG).await?))
     }
 
-    pub async fn send(&mut self, request: &Request) -> Result<(), HelperError> {
-        let frame = helper::frame(request).map_err(|error| HelperError::Failed(error.to_string()))?;
+    pub async fn send(&mut self, request: &HelperRequest) -> Result<(), HelperError> {
+        let frame = helper::encode_frame(request).map_err(|error| HelperError::RequestFailed(error.to_string()))?;
         let writer = &mut self.0.writer;
-        let written = timeout(STALL_TIMEOUT, async { writer.write_all(&frame).await.and(writer.flush().await) }).await;
-        self.explain(written.unwrap_or_else(|elapsed| Err(elapsed.into()))).await
+        let result = timeout(STALL_TIMEOUT, async { writer.write_all(&frame).await.and(writer.flush().await) }).await;
+        self.map_io_error(result.unwrap_or_else(|elapsed| Err(elapsed.into()))).await
     }
 
-    pub async fn receive(&mut self, limit: Duration) -> Result<Reply, HelperError> {
+    pub async fn receive(&mut self, time_limit: Duration) -> Result<HelperReply, HelperError> {
         let reader = &mut self.0.reader;
-        let read = async {
+        let read_reply = async {
             let mut prefix = [0; 4];
             reader.read_exact(&mut prefix).await?;
-            let mut bytes = vec![0; helper::length(prefix).ok_or(io::ErrorKind::InvalidData)?];
+            let mut bytes = vec![0; helper::parse_length(prefix).ok_or(io::ErrorKind::InvalidData)?];
             reader.read_exact(&mut bytes).await?;
             codec::decode_compact(&bytes).map_err(io::Error::other)
         };
-        let reply = timeout(limit, read).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
-        match self.explain(reply).await? {
-            Reply::Failed(reason) => Err(HelperError::Failed(printable(&reason))),
+        let reply = timeout(time_limit, read_reply).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        match self.map_io_error(reply).await? {
+            HelperReply::Failed(reason) => Err(HelperError::RequestFailed(printable(&reason))),
             reply => Ok(reply),
         }
     }
 
-    pub async fn ask(&mut self, request: &Request, limit: Duration) -> Result<Reply, HelperError> {
+    pub async fn request(&mut self, request: &HelperRequest, time_limit: Duration) -> Result<HelperReply, HelperError> {
         self.send(request).await?;
-        self.receive(limit).await
+        self.receive(time_limit).await
     }
 
-    /// Prefers the last line of the connection's stderr to an I/O error.
-    async fn explain<T>(&mut self, result: io::Result<T>) -> Result<T, HelperError> {
+    /// Converts an I/O error into a [`HelperError`], preferring the last line of the connection's stderr as the
+    /// message.
+    async fn map_io_error<T>(&mut self, result: io::Result<T>) -> Result<T, HelperError> {
         let error = match result {
             Ok(value) => return Ok(value),
             Err(error) => error,
         };
         let stderr = self.0.stderr.wait_for_text().await;
-        Err(HelperError::Lost(stderr.trim().lines().next_back().map_or_else(|| error.to_string(), printable)))
+        Err(HelperError::ConnectionLost(stderr.trim().lines().next_back().map_or_else(|| error.to_string(), printable)))
     }
 }

@@ -1,33 +1,41 @@
-//! Turns a host's entry into a byte stream that reaches an agent. A launcher does nothing else: another kind is one file and
-//! one line in [`launcher_for`].
+//! Starts agents on hosts and connects to them.
+//!
+//! A [`Launcher`] turns a host's configuration into a byte stream to an agent. To add a kind of launcher, add a module
+//! and a line in [`launcher_for`].
 //!
 //! # Layout
-//! - [`local`], [`ssh`], [`command`]: the kinds of launchers. [`child`]: their local processes.
-//! - [`prompt`]: lends the terminal to ssh.
-//! - [`allocation`]: hosts that Slurm or Kubernetes allocates. [`gateway`]: processes on a login node.
-//! - [`bootstrap`] and `script`: turn a shell into an agent, for all kinds that give a shell.
-//! - [`binaries`]: finds the agent for each target. [`parcel`]: sends it.
-//! - [`reasons`]: one-line errors with hints. [`complaints`]: interprets ssh's messages.
-//! - [`control`]: the directory for ssh control sockets, and the process that kills ssh if titan dies.
-//! - [`locale`]: the part of this user's environment that tasks have everywhere.
-//! - [`helper`]: requests to a host outside a session.
+//! - [`local`], [`ssh`], [`command`]: the launchers for permanent hosts.
+//! - [`allocation`]: the launchers for hosts that Slurm or Kubernetes allocates.
+//! - [`gateway`]: runs processes on a Slurm login node.
+//! - [`child`]: manages the local processes that launchers spawn.
+//! - [`prompt`]: gives ssh access to the terminal for password prompts.
+//! - [`bootstrap`], [`script`]: start an agent from a shell on the host.
+//! - [`binaries`], [`upload`]: find the agent executable for each target and upload it.
+//! - [`error`], [`ssh_errors`]: describe launch failures and classify ssh's error messages.
+//! - [`control_dir`]: the directory for ssh control sockets, and the guard process that cleans up if Titan dies.
+//! - [`locale`]: passes the user's locale to the tasks on all hosts.
+//! - [`helper`]: sends requests to a host outside an agent session.
 //! - [`each_host`]: runs an operation on all hosts.
-//! - [`gate`]: limits the logins to one sshd at once.
+//! - [`login_limiter`]: limits the concurrent logins to each sshd.
 //!
 //! # Allocations
-//! - The engine's driver decides when the hosts of a pool are wanted, and an `Allocator` requests them.
-//! - A local `srun` job ends with its connection. An `sbatch` job or a pod does not: its main process is a *placeholder*, which starts a
-//!   shell for each connection. The agent therefore belongs to the job, and not to the step or `exec` session that reached it.
-//! - Tasks run elsewhere without waiting for the lease once the scheduler reports that their job has ended.
-//! - A *gateway* process on a login node runs all Slurm commands over one ssh session, because sshd allows only ten per connection. The
-//!   leader of a detached batch reaches the same gateway through the login node's daemon.
-//! - If Titan is killed, the guard ([`control`]) cancels its jobs and pods. A leader has no guard, since its successor adopts them.
+//! - The engine's driver decides when it needs the hosts of a pool, and an [`Allocator`] requests them from the
+//!   scheduler.
+//! - A local `srun` job exits when its connection closes. An `sbatch` job or a pod keeps running: its main process is a
+//!   *placeholder* script, which starts a shell for each connection. The agent therefore belongs to the job rather than
+//!   to the step or `exec` session that connected to it.
+//! - Once the scheduler reports that a job has ended, its tasks are rescheduled without waiting for the lease to
+//!   expire.
+//! - A *gateway* process on a login node runs all Slurm commands over one ssh session, because sshd allows only ten
+//!   sessions per connection. The leader of a detached batch starts the gateway through the login node's host daemon.
+//! - If Titan is killed, the guard process cancels its jobs and pods. The leader of a detached batch has no guard
+//!   process, because the next leader adopts its jobs and pods.
 //!
 //! # Logins
 //! Titan tries its own ssh login before the user's ControlMaster, which may be stale or closed at any time.
 
 #![forbid(unsafe_code)]
-#![expect(missing_docs, reason = "an internal crate: names that explain themselves have no comment")]
+#![expect(missing_docs, reason = "self-explanatory items of this internal crate are undocumented")]
 #![expect(
     rustdoc::private_intra_doc_links,
     reason = "module overviews link to private files, which keeps the links checked"
@@ -38,21 +46,21 @@ pub mod binaries;
 pub mod bootstrap;
 pub mod child;
 pub(crate) mod command;
-mod complaints;
-mod control;
+mod control_dir;
 pub mod each_host;
+pub mod error;
 #[cfg(test)]
 mod fuzz;
-pub mod gate;
 pub mod gateway;
 pub mod helper;
 pub mod local;
 pub(crate) mod locale;
-pub(crate) mod parcel;
+pub mod login_limiter;
 pub mod prompt;
-pub mod reasons;
 pub mod script;
 pub mod ssh;
+mod ssh_errors;
+pub(crate) mod upload;
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
@@ -64,106 +72,104 @@ use serde::{Deserialize, Serialize};
 use titan_config::Error;
 use titan_config::cluster::{Cluster, Host, Reach, SshOptions};
 use titan_store::dir::BatchDir;
-use titan_store::hash::sha256;
-pub use titan_store::temporaries::Temporaries;
+use titan_store::hash::sha256_hex;
+pub use titan_store::temp_files::TempFileRegistry;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 pub use allocation::{AllocationTerms, Allocator};
-pub use binaries::Binaries;
+pub use binaries::BinaryCache;
 pub use child::StderrTail;
-pub use control::ControlDirectory;
-pub use gate::{Gates, LoginPermit};
-use gateway::Gateways;
-pub use locale::Locale;
-pub use reasons::{LaunchError, LaunchErrorKind};
-pub use ssh::access::share_logins;
-use ssh::login::Login;
+pub use control_dir::ControlDirectory;
+pub use error::{LaunchError, LaunchErrorKind};
+use gateway::GatewayPool;
+pub use locale::TaskLocale;
+pub use login_limiter::{LoginLimiter, LoginPermit};
+pub use ssh::history::share_logins;
+use ssh::login::SshLogin;
 
-/// Resources that all launchers share.
-pub struct Launching {
-    /// The agents that can be sent.
-    pub binaries: Binaries,
-    /// Limits on logins at once.
-    pub gates: Gates,
-    pub gateways: Gateways,
-    /// Directory for ssh's control sockets, if any host is reached by ssh.
-    pub control: Option<ControlDirectory>,
+/// Settings and resources that all launchers share.
+pub struct LaunchContext {
+    /// The executables that can be uploaded to hosts.
+    pub binaries: BinaryCache,
+    pub login_limiter: LoginLimiter,
+    pub gateways: GatewayPool,
+    /// The directory for ssh control sockets. `None` if the cluster has neither ssh hosts nor pools.
+    pub control_dir: Option<ControlDirectory>,
     pub ssh: SshOptions,
-    /// Locale that tasks have on every host. None: they have what they find there.
-    pub locale: Option<Locale>,
-    /// Id of the batch, for names.
-    pub batch: String,
-    /// Distinguishes the batch from others with the same ID.
-    pub token: String,
-    /// The batch's directory.
-    pub directory: Option<PathBuf>,
-    /// Time for which an allocation waits for a connection.
+    /// The locale of tasks on all hosts. If `None`, tasks use the locale of their host.
+    pub locale: Option<TaskLocale>,
+    /// The batch's ID, used in the names of Slurm jobs and pods.
+    pub batch_id: String,
+    /// Distinguishes the batch from other batches with the same ID.
+    pub batch_token: String,
+    pub batch_dir: Option<PathBuf>,
+    /// How long an allocation without a running agent waits for a connection.
     pub lease: Duration,
-    /// Working directory of local processes. None: titan's own.
-    pub folder: Option<PathBuf>,
+    /// The working directory of local processes. If `None`, they inherit Titan's.
+    pub working_dir: Option<PathBuf>,
 }
 
-impl Launching {
-    /// Prepares to reach the hosts of a cluster. `name` names the control socket directory, which is
-    /// registered in `temporaries`.
-    pub fn new(cluster: &Cluster, name: &str, temporaries: Option<&Temporaries>) -> Result<Self, Error> {
+impl LaunchContext {
+    /// Creates the context for launching agents on the hosts of `cluster`.
+    ///
+    /// The control socket directory is named after `name` and registered in `temporaries`.
+    pub fn new(cluster: &Cluster, name: &str, temporaries: Option<&TempFileRegistry>) -> Result<Self, Error> {
         Ok(Self {
-            binaries: Binaries::default(),
-            gates: Gates::default(),
-            gateways: Gateways::default(),
-            control: ControlDirectory::for_cluster(cluster, name, temporaries)?,
+            binaries: BinaryCache::default(),
+            login_limiter: LoginLimiter::default(),
+            gateways: GatewayPool::default(),
+            control_dir: ControlDirectory::for_cluster(cluster, name, temporaries)?,
             ssh: cluster.ssh.clone(),
             locale: None,
-            batch: name.to_owned(),
-            token: token(RandomState::new().hash_one(0)),
-            directory: None,
+            batch_id: name.to_owned(),
+            batch_token: derive_token(RandomState::new().hash_one(0)),
+            batch_dir: None,
             lease: cluster.scheduler.lease,
-            folder: None,
+            working_dir: None,
         })
     }
 
-    /// Makes the launchers use, and find, the allocations of a batch.
+    /// Associates the context with a batch, so that launchers can label its allocations and find them again.
     #[must_use]
-    pub fn for_batch(self, directory: &BatchDir) -> Self {
-        let batch = directory.id().to_string();
-        let token = token(directory.secret());
-        Self { batch, token, directory: Some(directory.path().to_owned()), ..self }
+    pub fn for_batch(self, dir: &BatchDir) -> Self {
+        let batch_id = dir.id().to_string();
+        let batch_token = derive_token(dir.secret());
+        Self { batch_id, batch_token, batch_dir: Some(dir.path().to_owned()), ..self }
     }
 
-    /// Returns the directory for ssh's control sockets.
-    fn control(&self) -> Result<&ControlDirectory, LaunchError> {
-        self.control.as_ref().ok_or_else(|| LaunchError::lost("no directory for ssh control sockets"))
+    fn require_control_dir(&self) -> Result<&ControlDirectory, LaunchError> {
+        self.control_dir.as_ref().ok_or_else(|| LaunchError::unreachable("no directory for ssh control sockets"))
     }
 }
 
-/// Derives a name that may be public from a secret.
-fn token(secret: u64) -> String {
-    sha256(&secret.to_le_bytes())[..16].to_owned()
+/// Derives a token that can be published without revealing `secret`.
+fn derive_token(secret: u64) -> String {
+    sha256_hex(&secret.to_le_bytes())[..16].to_owned()
 }
 
-/// A stream that reaches an agent; the agent's hello is the first thing on it.
-pub struct Link {
+/// A connection to an agent. The first message on it is the agent's hello.
+pub struct AgentLink {
     pub reader: Box<dyn AsyncRead + Send + Unpin>,
     pub writer: Box<dyn AsyncWrite + Send + Unpin>,
-    /// Output of the other end on its stderr.
+    /// The most recent stderr output of the agent and of the processes that relay the connection.
     pub stderr: StderrTail,
     /// Keeps the connection open. Dropping it closes the connection and kills its local processes.
     pub guard: Box<dyn LinkGuard>,
     pub stats: LaunchStats,
 }
 
-/// Owns a link's local processes. Dropping it kills them.
+/// Owns the local processes of a connection, and kills them when dropped.
 pub trait LinkGuard: Send {
-    /// Waits until the other end has closed. Returns true if the local process exited without a signal.
+    /// Waits until the remote end closes the connection. Returns `true` if the local process exited without a signal.
     fn closed(&mut self) -> BoxFuture<'_, bool>;
 }
 
-/// Measurements of a launch, for progress and reports.
+/// Metrics of a launch, for progress output and reports.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub struct LaunchStats {
-    /// Time that it took to get a shell, where there is one.
+    /// The time it took to open a shell, or zero if the launcher does not use one.
     pub login: Duration,
-    /// Bytes of the agent that had to be sent. None: agents are never sent there.
+    /// The number of bytes uploaded to install the agent. `None` if the launcher never uploads an agent.
     pub sent_bytes: Option<u64>,
 }
 
@@ -171,87 +177,102 @@ pub use titan_store::system::BoxFuture;
 
 /// Starts agents on a host.
 pub trait Launcher: Send + Sync {
-    /// Starts an agent with the given rendezvous name, or connects to the one that is already running. If the
-    /// future is dropped, nothing of the connection is left behind.
-    fn launch<'a>(&'a self, launching: &'a Launching, rendezvous: &'a str) -> BoxFuture<'a, Result<Link, LaunchError>>;
+    /// Starts an agent, or reconnects to one that is already running. `rendezvous` is the unique name by which a
+    /// running agent is found.
+    ///
+    /// Dropping the future closes the partially established connection.
+    fn launch<'a>(
+        &'a self,
+        context: &'a LaunchContext,
+        rendezvous: &'a str,
+    ) -> BoxFuture<'a, Result<AgentLink, LaunchError>>;
 
-    /// Returns `None` for a permanent host.
+    /// Returns the host's allocator, or `None` for a permanent host.
     fn allocator(&self) -> Option<&dyn Allocator> {
         None
     }
 
-    /// True if the agents are processes of this machine that titan has started itself.
+    /// Returns `true` if the agent runs on the local machine and Titan spawns it directly.
     fn is_local(&self) -> bool {
         false
     }
 
     /// Opens a shell on the host, for diagnostics.
-    fn shell<'a>(&'a self, _launching: &'a Launching) -> BoxFuture<'a, Result<Shell, LaunchError>> {
-        Box::pin(async { Err(LaunchError::lost("cannot open a shell on this host")) })
+    fn shell<'a>(&'a self, _context: &'a LaunchContext) -> BoxFuture<'a, Result<HostShell, LaunchError>> {
+        Box::pin(async { Err(LaunchError::unreachable("cannot open a shell on this host")) })
     }
 }
 
-/// A shell's streams, and how long it took to get them.
-pub struct Shell {
+/// A shell that runs on a host and reads commands from stdin.
+pub struct HostShell {
     pub reader: Box<dyn AsyncRead + Send + Unpin>,
     pub writer: Box<dyn AsyncWrite + Send + Unpin>,
     pub stderr: StderrTail,
     pub guard: Box<dyn LinkGuard>,
-    /// Variables that the user's own ssh configuration sends along.
-    pub sent: BTreeMap<String, String>,
-    /// Time that the login took. Zero as long as it isn't known.
-    pub login: Duration,
-    pub begun: Instant,
-    /// Held until the login completes, which the shell's first output shows.
-    pub permit: Option<LoginPermit>,
-    /// The login by ssh, as long as ssh itself may be what fails.
-    pub login_by_ssh: Option<Login>,
-    /// The host's `command`, if that is what started the shell.
-    pub command: Option<Vec<String>>,
+    /// The environment variables that the user's ssh configuration forwards (`SendEnv`).
+    pub forwarded_env: BTreeMap<String, String>,
+    /// The duration of the login, or zero while it is in progress.
+    pub login_time: Duration,
+    pub started_at: Instant,
+    /// Held until the shell's first output shows that the login has completed.
+    pub login_permit: Option<LoginPermit>,
+    /// The ssh login, if it may still be in progress. Used to diagnose a failure.
+    pub ssh_login: Option<SshLogin>,
+    /// The host's configured `command`, if that command started the shell.
+    pub host_command: Option<Vec<String>>,
 }
 
-/// Decides how this process reaches hosts.
+/// Determines how this process connects to hosts.
 pub trait Transport: Send + Sync {
-    /// Prepares what the launchers of these hosts share. See [`Launching::new`].
-    fn launching(&self, cluster: &Cluster, name: &str, temporaries: Option<&Temporaries>) -> Result<Launching, Error> {
-        Ok(Launching { locale: Locale::of_commands(cluster), ..Launching::new(cluster, name, temporaries)? })
+    /// Creates the context that the launchers of `cluster` share. See [`LaunchContext::new`].
+    fn launch_context(
+        &self,
+        cluster: &Cluster,
+        name: &str,
+        temporaries: Option<&TempFileRegistry>,
+    ) -> Result<LaunchContext, Error> {
+        Ok(LaunchContext {
+            locale: TaskLocale::for_cluster(cluster),
+            ..LaunchContext::new(cluster, name, temporaries)?
+        })
     }
 
     fn launcher(&self, host: &Host, options: &SshOptions) -> Arc<dyn Launcher>;
 }
 
-/// Reaches each host as its entry in the cluster file says.
+/// Connects to each host as configured in the cluster file.
 #[derive(Debug, Clone, Copy)]
-pub struct Direct;
+pub struct DirectTransport;
 
-impl Transport for Direct {
+impl Transport for DirectTransport {
     fn launcher(&self, host: &Host, options: &SshOptions) -> Arc<dyn Launcher> {
         launcher_for(host, options)
     }
 }
 
-/// Stands for a host that only the leader of a detached batch can reach.
-struct Unreachable;
+/// A launcher that always fails. Used for hosts that only the leader of a detached batch can reach.
+struct UnreachableLauncher;
 
-impl Launcher for Unreachable {
+impl Launcher for UnreachableLauncher {
     fn launch<'a>(
         &'a self,
-        _launching: &'a Launching,
+        _context: &'a LaunchContext,
         _rendezvous: &'a str,
-    ) -> BoxFuture<'a, Result<Link, LaunchError>> {
-        Box::pin(async { Err(LaunchError::lost("this batch has no host daemons")) })
+    ) -> BoxFuture<'a, Result<AgentLink, LaunchError>> {
+        Box::pin(async { Err(LaunchError::unreachable("this batch has no host daemons")) })
     }
 }
 
+/// Returns the launcher that matches a host's configuration.
 pub fn launcher_for(host: &Host, options: &SshOptions) -> Arc<dyn Launcher> {
     if let Some(launcher) = allocation::launcher_for(host, |login_node| launcher_for(login_node, options)) {
         return launcher;
     }
     match &host.reach {
-        Reach::Local => Arc::new(local::Local::new(host)),
-        Reach::Command(words) => Arc::new(command::Command::new(host, words)),
-        Reach::Ssh { .. } => Arc::new(ssh::Ssh::new(host, options.control)),
+        Reach::Local => Arc::new(local::LocalLauncher::new(host)),
+        Reach::Command(args) => Arc::new(command::CommandLauncher::new(host, args)),
+        Reach::Ssh { .. } => Arc::new(ssh::SshLauncher::new(host, options.control)),
         Reach::Slurm(_) => unreachable!("a Slurm node belongs to a pool"),
-        Reach::Deputy(_) => Arc::new(Unreachable),
+        Reach::Deputy(_) => Arc::new(UnreachableLauncher),
     }
 }

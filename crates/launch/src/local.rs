@@ -1,70 +1,74 @@
-//! An agent on this machine: titan's own executable, without a shell between.
+//! Launches an agent on the local machine by running Titan's own executable, without a shell.
 
-use titan_agent::descriptors;
-use titan_agent::serve::surroundings;
+use titan_agent::fd_limit;
+use titan_agent::serve::host_environment;
 use titan_config::cluster::Host;
 use titan_platform::executable;
 use tokio::process::Command;
 
-use super::bootstrap::Requirements;
-use super::{BoxFuture, LaunchError, LaunchStats, Launcher, Launching, Link, Shell, child};
+use super::bootstrap::AgentSettings;
+use super::{AgentLink, BoxFuture, HostShell, LaunchContext, LaunchError, LaunchStats, Launcher, child};
 
-/// Argument that makes titan an agent.
-pub const AGENT_WORD: &str = "agent";
+/// The first argument, which makes the executable run as an agent.
+pub const AGENT_SUBCOMMAND: &str = "agent";
 
-/// Starts titan itself, as an agent.
-pub struct Local {
-    requirements: Requirements,
-    /// The user's own limit of open files, before titan raises it.
-    open_files: Option<u64>,
+/// Spawns the agent as a child process.
+pub struct LocalLauncher {
+    settings: AgentSettings,
+    /// The user's original limit on open files, before Titan raises it.
+    open_file_limit: Option<u64>,
 }
 
-impl Local {
+impl LocalLauncher {
     pub(crate) fn new(host: &Host) -> Self {
-        Self { requirements: Requirements::of(host), open_files: descriptors::limit() }
+        Self { settings: AgentSettings::from_host(host), open_file_limit: fd_limit::soft_limit() }
     }
 
-    fn start(&self, launching: &Launching, rendezvous: &str) -> Result<Link, LaunchError> {
-        let Requirements { agent, env, workdir, .. } = &self.requirements;
+    fn spawn_agent(&self, context: &LaunchContext, rendezvous: &str) -> Result<AgentLink, LaunchError> {
+        let AgentSettings { agent, env, workdir, .. } = &self.settings;
         let command =
             agent.as_ref().map_or_else(|| executable::command(None), |agent| Ok(std::process::Command::new(agent)));
-        // Not detached: the agent makes a session of its own.
-        let mut command = Command::from(command.map_err(|error| LaunchError::no_program("titan", &error))?);
+        // The command does not need to be detached, because the agent creates its own session.
+        let mut command = Command::from(command.map_err(|error| LaunchError::spawn_failed("titan", &error))?);
         let program = command.as_std().get_program().to_owned();
-        command.arg(AGENT_WORD).arg(rendezvous).envs(env);
-        if let Some(locale) = &launching.locale {
-            command.env(surroundings::LOCALE, locale.lines_for(env));
+        command.arg(AGENT_SUBCOMMAND).arg(rendezvous).envs(env);
+        if let Some(locale) = &context.locale {
+            command.env(host_environment::LOCALE_VARIABLE, locale.encode_for_host(env));
         }
-        if let Some(own) = self.open_files {
-            command.env(descriptors::VARIABLE, own.to_string());
+        if let Some(limit) = self.open_file_limit {
+            command.env(fd_limit::ORIGINAL_LIMIT_VARIABLE, limit.to_string());
         }
-        let workdir = workdir.as_ref().map(|folder| match &launching.folder {
-            Some(here) => here.join(folder),
-            None => folder.clone(),
+        let workdir = workdir.as_ref().map(|dir| match &context.working_dir {
+            Some(base_dir) => base_dir.join(dir),
+            None => dir.clone(),
         });
-        if let Some(folder) = workdir.as_ref().or(launching.folder.as_ref()) {
-            command.current_dir(folder);
+        if let Some(dir) = workdir.as_ref().or(context.working_dir.as_ref()) {
+            command.current_dir(dir);
         }
-        // The system doesn't say whether it can't find the program or the folder.
-        let shell = child::spawn(command, &program.display().to_string(), None).map_err(|error| {
-            let unentered = workdir.as_deref().and_then(|folder| Some((folder, folder.join(".").metadata().err()?)));
-            unentered.map_or(error, |(folder, why)| LaunchError::no_workdir(folder, &why))
+        // The spawn error does not distinguish a missing program from a missing working directory.
+        let shell = child::spawn_shell(command, &program.display().to_string(), None).map_err(|error| {
+            let workdir_error = workdir.as_deref().and_then(|dir| Some((dir, dir.join(".").metadata().err()?)));
+            workdir_error.map_or(error, |(dir, cause)| LaunchError::invalid_workdir(dir, &cause))
         })?;
-        let Shell { reader, writer, stderr, guard, .. } = shell;
-        Ok(Link { reader, writer, stderr, guard, stats: LaunchStats::default() })
+        let HostShell { reader, writer, stderr, guard, .. } = shell;
+        Ok(AgentLink { reader, writer, stderr, guard, stats: LaunchStats::default() })
     }
 }
 
-impl Launcher for Local {
-    fn launch<'a>(&'a self, launching: &'a Launching, rendezvous: &'a str) -> BoxFuture<'a, Result<Link, LaunchError>> {
-        Box::pin(async { self.start(launching, rendezvous) })
+impl Launcher for LocalLauncher {
+    fn launch<'a>(
+        &'a self,
+        context: &'a LaunchContext,
+        rendezvous: &'a str,
+    ) -> BoxFuture<'a, Result<AgentLink, LaunchError>> {
+        Box::pin(async { self.spawn_agent(context, rendezvous) })
     }
 
     fn is_local(&self) -> bool {
         true
     }
 
-    fn shell<'a>(&'a self, _launching: &'a Launching) -> BoxFuture<'a, Result<Shell, LaunchError>> {
-        Box::pin(async { child::spawn(child::detached("/bin/sh"), "/bin/sh", None) })
+    fn shell<'a>(&'a self, _context: &'a LaunchContext) -> BoxFuture<'a, Result<HostShell, LaunchError>> {
+        Box::pin(async { child::spawn_shell(child::detached_command("/bin/sh"), "/bin/sh", None) })
     }
 }

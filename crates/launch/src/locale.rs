@@ -1,59 +1,59 @@
-//! The locale of tasks. On every host of a batch they have the locale of the person who starts titan, so that text is
-//! counted, sorted and written alike.
+//! Passes the user's locale to the tasks on all hosts, so that they count, sort and format text identically.
 
 use std::collections::BTreeMap;
 
-use titan_agent::serve::surroundings;
+use titan_agent::serve::host_environment;
 use titan_collections::SortedMap;
 use titan_config::cluster::{Cluster, Reach};
 
-/// Variable that wins over all others of a locale.
-const ALL: &str = "LC_ALL";
+/// The variable that overrides all other locale variables.
+const LC_ALL: &str = "LC_ALL";
 
-/// Variables of a locale, without `LC_ALL`, so that a locale that is set for one host or one job wins over them.
+/// The locale variables for tasks. `LC_ALL` is converted to `LANG`, so that a host or job can still override the
+/// locale.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Locale(BTreeMap<String, String>);
+pub struct TaskLocale(BTreeMap<String, String>);
 
-impl Locale {
-    /// Returns the locale for a batch that runs commands on these hosts. None: all of them are this machine, whose
-    /// locale they have anyway.
-    pub(crate) fn of_commands(cluster: &Cluster) -> Option<Self> {
-        let has_others = cluster.hosts.iter().any(|host| host.reach != Reach::Local);
-        has_others.then(|| Self::of(own_variables()))
+impl TaskLocale {
+    /// Returns the user's locale, or `None` if all hosts are local and therefore inherit it.
+    pub(crate) fn for_cluster(cluster: &Cluster) -> Option<Self> {
+        let has_remote_hosts = cluster.hosts.iter().any(|host| host.reach != Reach::Local);
+        has_remote_hosts.then(|| Self::from_env(unicode_env_vars()))
     }
 
-    fn of(variables: impl IntoIterator<Item = (String, String)>) -> Self {
-        let own = |(name, value): &(String, String)| is_locale(name) && !value.is_empty() && !value.contains('\n');
-        let mut own: BTreeMap<String, String> = variables.into_iter().filter(own).collect();
-        if let Some(all) = own.remove(ALL) {
-            own.retain(|name, _| !name.starts_with("LC_"));
-            own.insert("LANG".to_owned(), all);
+    fn from_env(variables: impl IntoIterator<Item = (String, String)>) -> Self {
+        let is_relevant =
+            |(name, value): &(String, String)| is_locale_var(name) && !value.is_empty() && !value.contains('\n');
+        let mut locale_vars: BTreeMap<String, String> = variables.into_iter().filter(is_relevant).collect();
+        if let Some(lc_all) = locale_vars.remove(LC_ALL) {
+            locale_vars.retain(|name, _| !name.starts_with("LC_"));
+            locale_vars.insert("LANG".to_owned(), lc_all);
         }
-        Self(own)
+        Self(locale_vars)
     }
 
-    /// Returns the locale that this host daemon was given for tasks, as [`Self::lines_for`] has written it.
+    /// Returns the locale that was passed to this host daemon, in the format of [`Self::encode_for_host`].
     pub fn inherited() -> Option<Self> {
-        let lines = std::env::var(surroundings::LOCALE).ok()?;
+        let lines = std::env::var(host_environment::LOCALE_VARIABLE).ok()?;
         let variables = lines.lines().filter_map(|line| line.split_once('='));
         Some(Self(variables.map(|(name, value)| (name.into(), value.into())).collect()))
     }
 
-    /// Returns the variables for a host as an agent is told them, one a line. The host's own variables win.
-    pub fn lines_for(&self, host: &BTreeMap<String, String>) -> String {
-        let own = host.iter().filter(|(name, value)| is_locale(name) && !value.contains('\n'));
-        let all: SortedMap<&String, &String> = self.0.iter().chain(own).collect();
-        all.into_iter().map(|(name, value)| format!("{name}={value}\n")).collect()
+    /// Encodes the locale for an agent as `NAME=VALUE` lines. Locale variables in `host_env` take precedence.
+    pub fn encode_for_host(&self, host_env: &BTreeMap<String, String>) -> String {
+        let host_vars = host_env.iter().filter(|(name, value)| is_locale_var(name) && !value.contains('\n'));
+        let merged_vars: SortedMap<&String, &String> = self.0.iter().chain(host_vars).collect();
+        merged_vars.into_iter().map(|(name, value)| format!("{name}={value}\n")).collect()
     }
 }
 
-/// Returns the variables of this process that are text.
-pub(super) fn own_variables() -> impl Iterator<Item = (String, String)> {
+/// Returns the environment variables of this process, skipping those that are not valid Unicode.
+pub(super) fn unicode_env_vars() -> impl Iterator<Item = (String, String)> {
     std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
 }
 
-/// True if a variable belongs to a locale, or to the language of messages.
-pub(super) fn is_locale(name: &str) -> bool {
+/// Returns `true` if the variable `name` selects a locale or a message language.
+pub(super) fn is_locale_var(name: &str) -> bool {
     name == "LANG" || name == "LANGUAGE" || name.starts_with("LC_")
 }
 
@@ -61,29 +61,29 @@ pub(super) fn is_locale(name: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn map(variables: &[(&str, &str)]) -> BTreeMap<String, String> {
+    fn env_map(variables: &[(&str, &str)]) -> BTreeMap<String, String> {
         variables.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
     }
 
-    fn lines(own: &[(&str, &str)], host: &[(&str, &str)]) -> String {
-        Locale::of(map(own)).lines_for(&map(host))
+    fn encode(user_env: &[(&str, &str)], host_env: &[(&str, &str)]) -> String {
+        TaskLocale::from_env(env_map(user_env)).encode_for_host(&env_map(host_env))
     }
 
     #[test]
-    fn it_is_this_users_and_nothing_else_of_the_environment() {
-        let own = [("HOME", "/root"), ("LANG", "de_DE.UTF-8"), ("LC_TIME", "C"), ("LC_PAPER", ""), ("LCX", "1")];
-        assert_eq!(lines(&own, &[]), "LANG=de_DE.UTF-8\nLC_TIME=C\n");
-        assert_eq!(lines(&[], &[]), "");
+    fn includes_only_nonempty_locale_variables() {
+        let user_env = [("HOME", "/root"), ("LANG", "de_DE.UTF-8"), ("LC_TIME", "C"), ("LC_PAPER", ""), ("LCX", "1")];
+        assert_eq!(encode(&user_env, &[]), "LANG=de_DE.UTF-8\nLC_TIME=C\n");
+        assert_eq!(encode(&[], &[]), "");
     }
 
     #[test]
-    fn what_is_said_for_a_host_wins_even_over_lc_all() {
-        let own = [("LANG", "de_DE.UTF-8"), ("LC_ALL", "en_US.UTF-8"), ("LC_TIME", "C")];
-        assert_eq!(lines(&own, &[]), "LANG=en_US.UTF-8\n");
+    fn host_variables_override_user_lc_all() {
+        let user_env = [("LANG", "de_DE.UTF-8"), ("LC_ALL", "en_US.UTF-8"), ("LC_TIME", "C")];
+        assert_eq!(encode(&user_env, &[]), "LANG=en_US.UTF-8\n");
         assert_eq!(
-            lines(&own, &[("LANG", "C"), ("LC_TIME", "fr_FR.UTF-8"), ("X", "1")]),
+            encode(&user_env, &[("LANG", "C"), ("LC_TIME", "fr_FR.UTF-8"), ("X", "1")]),
             "LANG=C\nLC_TIME=fr_FR.UTF-8\n"
         );
-        assert_eq!(lines(&own, &[("LC_ALL", "C")]), "LANG=en_US.UTF-8\nLC_ALL=C\n");
+        assert_eq!(encode(&user_env, &[("LC_ALL", "C")]), "LANG=en_US.UTF-8\nLC_ALL=C\n");
     }
 }

@@ -1,7 +1,7 @@
-//! Lends the terminal to ssh, for a password, a second factor, a passphrase or a new host key. ssh reads the answer from the terminal
-//! itself, so Titan never sees it.
+//! Gives ssh access to the terminal to prompt for a password, second factor, passphrase or unknown host key. ssh reads
+//! the input directly from the terminal, so Titan never sees it.
 //!
-//! A process has one terminal, so this state is global. Nothing prompts unless the program calls [`enable`].
+//! A process has only one terminal, so this state is global. Prompts are disabled until the program calls [`enable`].
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Write};
@@ -15,95 +15,98 @@ use titan_platform::sync::lock;
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout_at};
 
-/// Minimum interval at which an extended deadline is checked.
+/// Minimum interval between checks of a deadline that a prompt is extending.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Called with the host's name before a prompt, and with `None` after it. It must not block.
-pub type Listener = fn(Option<&str>);
+/// A callback that receives the host's name before a prompt, and `None` after it. It must not block.
+pub type PromptListener = fn(Option<&str>);
 
-struct State {
-    listener: Option<Listener>,
+struct PromptState {
+    listener: Option<PromptListener>,
     /// The start of the current prompt.
     active_since: Option<Instant>,
     /// The total duration of the finished prompts.
-    spent: Duration,
-    /// The number of prompts that nobody has answered.
-    timeouts: u32,
+    total_duration: Duration,
+    /// The number of prompts that have timed out.
+    timeout_count: u32,
 }
 
-static STATE: Mutex<State> =
-    Mutex::new(State { listener: None, active_since: None, spent: Duration::ZERO, timeouts: 0 });
-static TURN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+static STATE: Mutex<PromptState> =
+    Mutex::new(PromptState { listener: None, active_since: None, total_duration: Duration::ZERO, timeout_count: 0 });
+static TERMINAL_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
-/// Allows prompts.
-pub fn enable(listener: Listener) {
+/// Enables prompts.
+pub fn enable(listener: PromptListener) {
     lock(&STATE).listener = Some(listener);
 }
 
-/// Forbids prompts. A program that reads the terminal itself must call this, or it could receive the secret.
+/// Disables prompts. A program that reads from the terminal must call this, or it could read the user's password.
 pub fn disable() {
     lock(&STATE).listener = None;
 }
 
-/// Returns true if prompts are allowed.
+/// Returns `true` if prompts are enabled.
 pub fn is_enabled() -> bool {
     lock(&STATE).listener.is_some()
 }
 
-/// Exclusive use of the terminal. Dropping it restores the terminal's settings.
-pub(super) struct Prompt {
+/// An active prompt, with exclusive use of the terminal. Dropping an unfinished prompt restores the terminal's
+/// settings.
+pub(super) struct TerminalPrompt {
     terminal: File,
-    settings: Termios,
-    listener: Listener,
+    saved_settings: Termios,
+    listener: PromptListener,
     is_finished: bool,
-    _turn: tokio::sync::MutexGuard<'static, ()>,
+    _lock: tokio::sync::MutexGuard<'static, ()>,
 }
 
-/// A place in the queue for the terminal.
-pub(super) struct Turn(tokio::sync::MutexGuard<'static, ()>);
+/// The exclusive right to start a prompt.
+pub(super) struct TerminalLock(tokio::sync::MutexGuard<'static, ()>);
 
-impl Turn {
-    /// Waits until no other host is prompting. Returns `None` if a prompt has timed out meanwhile, since nobody is there to answer.
-    pub(super) async fn wait() -> Option<Self> {
-        let timeouts = lock(&STATE).timeouts;
-        let turn = TURN.lock().await;
-        (lock(&STATE).timeouts == timeouts).then_some(Self(turn))
+impl TerminalLock {
+    /// Waits until no other host is prompting.
+    ///
+    /// Returns `None` if another prompt times out in the meantime, because the user is then presumably away.
+    pub(super) async fn acquire() -> Option<Self> {
+        let initial_timeout_count = lock(&STATE).timeout_count;
+        let guard = TERMINAL_LOCK.lock().await;
+        (lock(&STATE).timeout_count == initial_timeout_count).then_some(Self(guard))
     }
 
-    /// Starts a prompt, if that is allowed and this process is in the foreground of a terminal.
-    pub(super) fn begin(self, host: &str) -> Option<Prompt> {
+    /// Starts a prompt. Returns `None` if prompts are disabled or this process is not in the foreground of a terminal.
+    pub(super) fn start_prompt(self, host: &str) -> Option<TerminalPrompt> {
         let listener = lock(&STATE).listener.filter(|_| io::stderr().is_terminal())?;
         let terminal = File::options().read(true).write(true).open("/dev/tty").ok().filter(is_foreground)?;
-        let settings = tcgetattr(&terminal).ok()?;
+        let saved_settings = tcgetattr(&terminal).ok()?;
         lock(&STATE).active_since = Some(Instant::now());
         listener(Some(host));
-        Some(Prompt { terminal, settings, listener, is_finished: false, _turn: self.0 })
+        Some(TerminalPrompt { terminal, saved_settings, listener, is_finished: false, _lock: self.0 })
     }
 }
 
-impl Prompt {
-    /// Records that ssh has exited by itself, and so has left the terminal as it was.
-    pub(super) fn finish(&mut self) {
+impl TerminalPrompt {
+    /// Records that ssh has exited on its own, and has therefore restored the terminal.
+    pub(super) fn mark_finished(&mut self) {
         self.is_finished = true;
     }
 
-    /// Fails the hosts that are waiting for their turn.
-    pub(super) fn time_out(&self) {
-        lock(&STATE).timeouts += 1;
+    /// Records that the prompt has timed out, which fails all pending [`TerminalLock::acquire`] calls.
+    pub(super) fn record_timeout(&self) {
+        lock(&STATE).timeout_count += 1;
     }
 }
 
-impl Drop for Prompt {
+impl Drop for TerminalPrompt {
     fn drop(&mut self) {
         if !self.is_finished && is_foreground(&self.terminal) {
-            // A partly typed secret must not reach the shell.
+            // Discard pending input, so that the user's shell does not read a partially typed password.
             let _ = tcflush(&self.terminal, QueueSelector::IFlush);
-            let _ = tcsetattr(&self.terminal, OptionalActions::Now, &self.settings);
+            let _ = tcsetattr(&self.terminal, OptionalActions::Now, &self.saved_settings);
             let _ = self.terminal.write_all(b"\n");
         }
         let mut state = lock(&STATE);
         let duration = state.active_since.take().map(|since| since.elapsed()).unwrap_or_default();
-        state.spent += duration;
+        state.total_duration += duration;
         drop(state);
         (self.listener)(None);
     }
@@ -113,50 +116,52 @@ fn is_foreground(terminal: &File) -> bool {
     tcgetpgrp(terminal) == Ok(getpgrp())
 }
 
-fn time_at_prompts() -> Duration {
+fn total_prompt_time() -> Duration {
     let state = lock(&STATE);
-    state.spent + state.active_since.map(|since| since.elapsed()).unwrap_or_default()
+    state.total_duration + state.active_since.map(|since| since.elapsed()).unwrap_or_default()
 }
 
-/// A deadline for reaching a host. The time that the user spends at prompts does not count, since prompts have their own timeout.
+/// A deadline for connecting to a host. Time spent at prompts does not count, because prompts have their own timeout.
 #[derive(Debug, Clone, Copy)]
-pub struct Deadline {
-    at: Instant,
-    /// The time at prompts when the deadline was set. `None` if prompts do not extend it.
-    baseline: Option<Duration>,
+pub struct LaunchDeadline {
+    expires_at: Instant,
+    /// The value of [`total_prompt_time`] when the deadline was created. `None` if prompts do not extend the deadline.
+    initial_prompt_time: Option<Duration>,
 }
 
-impl Deadline {
+impl LaunchDeadline {
     pub fn after(duration: Duration) -> Self {
-        Self { at: Instant::now() + duration, baseline: Some(time_at_prompts()) }
+        Self { expires_at: Instant::now() + duration, initial_prompt_time: Some(total_prompt_time()) }
     }
 
     /// Returns a deadline that prompts do not extend.
     pub fn fixed(duration: Duration) -> Self {
-        Self { at: Instant::now() + duration, baseline: None }
+        Self { expires_at: Instant::now() + duration, initial_prompt_time: None }
     }
 
     /// Returns the earlier deadline.
     #[must_use]
     pub fn min(self, other: Self) -> Self {
-        std::cmp::min_by_key(self, other, Self::extended)
+        std::cmp::min_by_key(self, other, Self::effective_expiry)
     }
 
     /// Runs a future until the deadline.
     pub async fn run<F: Future>(&self, future: F) -> Result<F::Output, Elapsed> {
         let mut future = pin!(future);
-        let mut until = self.extended();
+        let mut wake_at = self.effective_expiry();
         loop {
-            let before = self.extended();
-            let result = timeout_at(until, &mut future).await;
-            if result.is_ok() || self.extended() == before {
+            let previous_expiry = self.effective_expiry();
+            let result = timeout_at(wake_at, &mut future).await;
+            if result.is_ok() || self.effective_expiry() == previous_expiry {
                 return result;
             }
-            until = self.extended().max(Instant::now() + CHECK_INTERVAL);
+            wake_at = self.effective_expiry().max(Instant::now() + CHECK_INTERVAL);
         }
     }
 
-    fn extended(&self) -> Instant {
-        self.at + self.baseline.map(|baseline| time_at_prompts().saturating_sub(baseline)).unwrap_or_default()
+    /// Returns the deadline, extended by the time spent at prompts since it was created.
+    fn effective_expiry(&self) -> Instant {
+        self.expires_at
+            + self.initial_prompt_time.map(|initial| total_prompt_time().saturating_sub(initial)).unwrap_or_default()
     }
 }

@@ -1,10 +1,19 @@
-//! Scripts for a host's shell. The start script finds the agent, or receives it, and becomes it. It is one POSIX
-//! compound command, so that the shell has read all of it before any of it runs, and what follows on its stdin is the
-//! agent's.
+//! Generates the shell scripts that run on hosts.
 //!
-//! The script reports in lines that begin with a marker, since rc files may print anything before:
-//! `have`, `want gzip|plain UNAME`, `library gzip|plain INDEX`, `got`, `placed`, `target UNAME`,
-//! `nowhere REASONS`, `failed REASON`.
+//! The start script finds the agent in the host's cache or receives it on stdin, and then executes it. The script is a
+//! single POSIX compound command, so the shell reads all of it before running any of it. Any further input therefore
+//! goes to the upload or to the agent.
+//!
+//! Shell startup files may print arbitrary text, so the script prefixes each of its messages with a marker:
+//!
+//! - `have`: the agent was cached and is about to start.
+//! - `want gzip|plain UNAME`: requests the agent for a platform.
+//! - `library gzip|plain INDEX`: requests one of the agent's shared libraries.
+//! - `got`: acknowledges a chunk and requests the next one.
+//! - `placed`: the agent was installed and is about to start.
+//! - `target UNAME`: there is no agent for the host's platform.
+//! - `nowhere REASONS`: none of the cache directories is usable.
+//! - `failed REASON`: any other error.
 
 #[cfg(target_os = "linux")] // The scripts run only on Linux hosts.
 #[cfg(test)]
@@ -14,46 +23,48 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use titan_agent::serve::{SELF_CHECK, SELF_CHECK_PASSED};
+use titan_agent::serve::{SELF_CHECK_ARG, SELF_CHECK_PASSED};
 use titan_platform::bundle::{EXTENSION, LOADER};
 
-use super::binaries::Binary;
+use super::binaries::HostBinary;
 
-/// Space in KiB that must be free beyond the agent's size.
+/// The free space that a cache directory needs in addition to the agent's size.
 const SPARE_KIB: usize = 1 << 10;
 
-/// Beginning of the line that the script prints when the system finds no loader for the agent. A shell has only "not
-/// found" for that, in many languages.
+/// The prefix of the line that the script prints if the agent's dynamic loader is missing. The shell's own message is
+/// just "not found", and may be localized.
 pub(super) const NO_LOADER: &str = "titan: no loader ";
 
-/// Directories that an agent may be cached in, as the shell spells them. The first that works is taken.
+/// The candidate cache directories in shell syntax, in order of preference.
 const CANDIDATES: &str = r#""${XDG_CACHE_HOME:-$HOME/.cache}/titan" "/var/tmp/titan-$u" "/tmp/titan-$u" "/dev/shm/titan-$u" "/run/user/$u/titan""#;
 
 /// Returns the script that starts an agent.
 ///
-/// A host that lacks the agent gets it in pieces. Each piece is a line with its length and its packing, then as many
-/// bytes. The line of the last piece also has the `cksum` of the whole. Nothing follows a piece until the host has said
-/// `got`, since some `head`s read ahead. The host looks for a place while the first piece is on its way.
+/// If the agent is not cached, it is uploaded in chunks. A chunk consists of a header line with its length and
+/// encoding, followed by the data. The header of the last chunk also contains the `cksum` of the entire file. The
+/// sender must wait for `got` between chunks, because some implementations of `head` read ahead. The host chooses a
+/// cache directory while the first chunk is in transit.
 ///
-/// If a dynamically linked agent does not run with the host's libraries, its own are sent in the same way.
+/// If a dynamically linked agent does not run with the host's libraries, its own libraries are uploaded in the same
+/// way.
 ///
-/// If the pieces don't arrive within `upload_span`, their sender is gone, and the host gives up. Where `timeout` ends
-/// only what it has started, a piece that is being taken may need another such span.
-pub(crate) fn start(
+/// The script aborts if an upload takes longer than `upload_timeout`. On hosts where `timeout` kills only its direct
+/// child, a chunk in progress can delay the abort by another `upload_timeout`.
+pub(crate) fn start_script(
     marker: &str,
     rendezvous: &str,
-    binaries: &[Binary],
+    binaries: &[HostBinary],
     env: &BTreeMap<String, String>,
     workdir: Option<&Path>,
-    upload_span: Duration,
+    upload_timeout: Duration,
 ) -> String {
-    let exports: String = env.iter().map(|(name, value)| format!("export {name}={}\n", quote(value))).collect();
-    let enter = workdir.map(|folder| {
-        let folder = match folder.strip_prefix("~") {
-            Ok(below) => format!(r#""$HOME"/{}"#, quote(&below.to_string_lossy())),
-            Err(_) => quote(&folder.to_string_lossy()),
+    let exports: String = env.iter().map(|(name, value)| format!("export {name}={}\n", shell_quote(value))).collect();
+    let enter = workdir.map(|dir| {
+        let dir = match dir.strip_prefix("~") {
+            Ok(relative) => format!(r#""$HOME"/{}"#, shell_quote(&relative.to_string_lossy())),
+            Err(_) => shell_quote(&dir.to_string_lossy()),
         };
-        format!("cd {folder} 2>/dev/null || {{ say failed \"cannot enter workdir\" {folder}; exit 0; }}\n")
+        format!("cd {dir} 2>/dev/null || {{ say failed \"cannot enter workdir\" {dir}; exit 0; }}\n")
     });
     format!(
         r#"{{ titan_start() {{
@@ -90,7 +101,7 @@ if {{ ln "$x" "$1" || {{ [ ! -L "$1" ] && [ -x "$1" ] && cmp -s "$x" "$1"; }}; }
 mv -f "$x" "$1" || {{ say failed "cannot install the agent in $d"; exit 0; }}
 }}
 runs() {{
-{{ [ "$("$@" agent {SELF_CHECK} </dev/null)" = {SELF_CHECK_PASSED} ]; }} 2>/dev/null
+{{ [ "$("$@" agent {SELF_CHECK_ARG} </dev/null)" = {SELF_CHECK_PASSED} ]; }} 2>/dev/null
 }}
 library() {{
 x="$d/.agent-$w"; n=$3; h=$4
@@ -147,16 +158,19 @@ titan_start; }}
         prologue = prologue(marker, binaries),
         functions = functions(),
         enter = enter.unwrap_or_default(),
-        seconds = upload_span.as_secs().max(1),
+        seconds = upload_timeout.as_secs().max(1),
         bundles = binaries.iter().filter(|binary| !binary.libraries.is_empty()).map(bundle_case).collect::<String>(),
     )
 }
 
-/// Returns the branch of a `case` that makes the positional parameters start the agent with its own libraries, if the host's do not fit.
-fn bundle_case(binary: &Binary) -> String {
+/// Returns the `case` branch that handles a host with incompatible libraries. It requests the agent's own libraries and
+/// loader, and sets the positional parameters to a command that uses them.
+fn bundle_case(binary: &HostBinary) -> String {
     let libraries = binary.libraries.iter().enumerate();
     let uploads: String = libraries
-        .map(|(index, it)| format!("library {index} {} {} {}\n", quote(&it.name), it.parcel.len(), it.hash))
+        .map(|(index, library)| {
+            format!("library {index} {} {} {}\n", shell_quote(&library.name), library.payload.len(), library.hash)
+        })
         .collect();
     format!(
         r#"'{}') if ! runs "$f"; then
@@ -169,12 +183,11 @@ fi;;
     )
 }
 
-/// Separates the lines of a fact that has several.
+/// Separates the lines of a multi-line value in the output of [`probe_script`].
 pub const LINE_SEPARATOR: char = '|';
 
-/// Returns a script that looks around without changing anything. It prints one line `fact NAME VALUE` for each fact,
-/// then `end`.
-pub(crate) fn probe(marker: &str, binaries: &[Binary]) -> String {
+/// Returns a read-only script that inspects a host. It prints `fact NAME VALUE` for each property, followed by `end`.
+pub(crate) fn probe_script(marker: &str, binaries: &[HostBinary]) -> String {
     format!(
         r#"{{ titan_probe() {{
 {prologue}
@@ -195,21 +208,23 @@ say end
 {functions}
 titan_probe; }}
 "#,
-        gpus = format_args!(" {}", titan_agent::gpu::detect::SCRIPT),
+        gpus = format_args!(" {}", titan_agent::gpu::detect::DETECTION_SCRIPT),
         prologue = prologue(marker, binaries).replace("say target \"$t\"; exit 0", "h=none; n=0"),
         functions = functions(),
     )
 }
 
-/// Returns a command that removes the agent of that hash, as if it had never been there.
-pub fn forget(hash: &str) -> String {
+/// Returns a command that removes the agent with the given hash, and its libraries, from all cache directories.
+pub fn remove_agent_command(hash: &str) -> String {
     format!(r#"u=$(id -u); for d in {CANDIDATES}; do rm -rf "$d/agent-{hash}" "$d/agent-{hash}.{EXTENSION}"; done"#)
 }
 
-/// Returns a script that lists all folders that titan keeps on a host: `fact cacheN KIB PATH` for each, then `end`.
-/// With `removes` it also deletes what titan has put there, and nothing else.
-pub(crate) fn clean(marker: &str, removes: bool) -> String {
-    let (remove, look) = if removes { (REMOVE_CACHE, LOOK_FOR_AGENTS) } else { (":", "") };
+/// Returns a script that lists Titan's cache directories on a host. It prints `fact cacheN KIB PATH` for each
+/// directory, followed by `end`.
+///
+/// If `delete` is set, the script also deletes the files that Titan has created there. Other files are preserved.
+pub(crate) fn clean_script(marker: &str, delete: bool) -> String {
+    let (remove, in_use_check) = if delete { (REMOVE_CACHE, SKIP_IF_IN_USE) } else { (":", "") };
     format!(
         r#"{{ titan_clean() {{
 {prologue}
@@ -231,18 +246,22 @@ titan_clean; }}
 "#,
         prologue = prologue(marker, &[]).replace("say target \"$t\"; exit 0", "h=none; n=0"),
         functions = functions(),
+        look = in_use_check,
     )
     .replace("CANDIDATES", CANDIDATES)
 }
 
-/// Tasks may have left directories that are not writable.
+/// Deletes Titan's files from the cache directory `$d`. The `chmod` is needed because tasks may have created read-only
+/// directories.
 const REMOVE_CACHE: &str = r#"chmod -R u+rwX "$d/kept" "$d/projects" 2>/dev/null
 rm -rf "$d/blobs" "$d/kept" "$d/projects" "$d/venvs" "$d/hashes" "$d/locks" "$d"/agent-* "$d"/.agent-* 2>/dev/null
 rmdir "$d" 2>/dev/null"#;
 
-/// Skips a directory from which an agent is running, since its tasks may need the cached files. Also skips it while a host
-/// daemon of Titan 0.2.0 has a batch, since that can only be restarted from its cached executable.
-const LOOK_FOR_AGENTS: &str = r#"b=no
+/// Skips the cache directory `$d` if an agent is running from it, because the agent's tasks may need the cached files.
+///
+/// Also skips it while a Titan 0.2.0 host daemon has a batch, because such a daemon can only be restarted from its
+/// cached executable.
+const SKIP_IF_IN_USE: &str = r#"b=no
 for p in $(ls -l /proc/[0-9]*/exe 2>/dev/null | grep -F -e " -> $d/agent-" | sed 's|.* /proc/\([0-9]*\)/exe -> .*|\1|'); do
 tr '\000' ' ' 2>/dev/null <"/proc/$p/cmdline" | grep -q ' watched ' && b=yes
 done
@@ -252,13 +271,15 @@ done
 if [ $b = yes ]; then say fact busy yes; continue; fi"#;
 
 fn functions() -> String {
-    FUNCTIONS.replace("SPARE", &SPARE_KIB.to_string()).replace("CANDIDATES", CANDIDATES)
+    SHELL_FUNCTIONS.replace("SPARE", &SPARE_KIB.to_string()).replace("CANDIDATES", CANDIDATES)
 }
 
-fn prologue(marker: &str, binaries: &[Binary]) -> String {
+/// Returns the start of every script. It defines `say`, which prints a marked line, and sets `h` and `n` to the hash
+/// and size of the agent for the host's platform.
+fn prologue(marker: &str, binaries: &[HostBinary]) -> String {
     let cases: String = binaries
         .iter()
-        .map(|binary| format!("'{}') h={}; n={};;\n", binary.uname, binary.hash, binary.parcel.len()))
+        .map(|binary| format!("'{}') h={}; n={};;\n", binary.uname, binary.hash, binary.payload.len()))
         .collect();
     format!(
         r#"m={marker}
@@ -274,11 +295,15 @@ esac"#
     )
 }
 
-/// Functions of the scripts. `ours DIR` is true for a directory that is no link, belongs to this user and is closed to
-/// others. It may hand on its group (`S`), since that opens it to nobody. `find_cached` and `find_place` set `d`.
-/// `find_place` also sets `x`, an empty file there that may be run. Checks that the shell can do itself come first,
-/// since each program takes a millisecond or more.
-const FUNCTIONS: &str = r#"ours() {
+/// Shell functions that all scripts share.
+///
+/// - `ours DIR` succeeds if `DIR` is not a symlink, belongs to the user and is inaccessible to others. The setgid bit
+///   (`S`) is allowed, because it grants no access.
+/// - `find_cached` sets `d` to the cache directory that contains the agent.
+/// - `find_place` sets `d` to a usable cache directory, and `x` to an empty executable file in it.
+///
+/// Checks that use shell builtins come first, because each external command takes a millisecond or more.
+const SHELL_FUNCTIONS: &str = r#"ours() {
 set -- $(ls -ldn "$1" 2>/dev/null)
 case "$1" in drwx--[-S]---*) [ "$3" = "$u" ];; *) false;; esac
 }
@@ -314,7 +339,7 @@ why="$why$1 is mounted noexec; "
 return 1
 }"#;
 
-/// Puts a word in single quotes.
-pub fn quote(text: &str) -> String {
+/// Quotes `text` as a single argument for a POSIX shell.
+pub fn shell_quote(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }

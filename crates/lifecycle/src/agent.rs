@@ -1,25 +1,27 @@
-//! The roles in which Titan starts a copy of the running program: agent, gateway and host daemon.
+//! Entry points for the copies of this program that Titan starts as an agent, a gateway or a host daemon.
 
 use std::process::ExitCode;
 
 use titan_agent::serve::is_rendezvous_name;
 use titan_launch::gateway;
-use titan_launch::local::AGENT_WORD;
+use titan_launch::local::AGENT_SUBCOMMAND;
 
-/// Returns the arguments after `agent`, if that is the first argument of this process.
-pub fn arguments() -> Option<Vec<String>> {
-    let mut arguments = std::env::args_os().skip(1).map(|argument| argument.to_string_lossy().into_owned());
-    (arguments.next()? == AGENT_WORD).then(|| arguments.collect())
+/// Returns the arguments that follow the `agent` subcommand, or `None` if this process was not started with it.
+pub fn agent_args() -> Option<Vec<String>> {
+    let mut args = std::env::args_os().skip(1).map(|arg| arg.to_string_lossy().into_owned());
+    (args.next()? == AGENT_SUBCOMMAND).then(|| args.collect())
 }
 
-/// Runs the role that the arguments name. Returns `None` if Titan did not write them: a program may have its own `agent` command.
-pub fn run(arguments: &[String]) -> Option<ExitCode> {
-    if arguments.first().is_some_and(|name| name == gateway::NAME) {
+/// Runs the agent, gateway or host daemon that `args` select.
+///
+/// Returns `None` if Titan did not generate the arguments, since a program may define its own `agent` subcommand.
+pub fn run(args: &[String]) -> Option<ExitCode> {
+    if args.first().is_some_and(|name| name == gateway::MODE_ARG) {
         return Some(gateway::main());
     }
     #[cfg(target_os = "linux")]
-    if let Some(code) = titan_control::daemon::process::main(arguments) {
+    if let Some(code) = titan_control::daemon::process::main(args) {
         return Some(code);
     }
-    arguments.iter().any(|argument| is_rendezvous_name(argument)).then(titan_agent::main)
+    args.iter().any(|arg| is_rendezvous_name(arg)).then(titan_agent::main)
 }

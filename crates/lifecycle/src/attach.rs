@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use titan_config::Error;
 use titan_config::cluster::Cluster;
-use titan_control::client::{self, Origin};
+use titan_control::client::{self, InitialBatchState};
 use titan_engine::runtime::block_on;
 use titan_spec::batch::{Batch, Job};
-use titan_store::Store;
-use titan_store::detached::Detached;
+use titan_store::BatchStore;
+use titan_store::detached::DetachRecord;
 
 use crate::error::LifecycleError;
 use crate::frontend::Frontend;
@@ -16,39 +16,44 @@ use crate::handle::BatchHandle;
 use crate::run::{OpenBatch, RunMode};
 
 impl BatchHandle {
-    /// Returns `None` if the batch is not on its hosts, which includes that another process has completed the download.
+    /// Opens the detached batch for download.
+    ///
+    /// Returns `None` if the batch is not detached, for example because another process has just completed the
+    /// download.
     pub fn attach(&self) -> Result<Option<OpenBatch>, LifecycleError> {
-        let opened = self.store().open_shared(&self.stored, &|earlier| self.frontend.convert(earlier))?;
-        let Some(detached) = Detached::of(&self.stored.path) else { return Ok(None) };
-        if writes_files(&opened.specification.batch) {
-            self.check_project(&opened.specification.batch, "attach")?;
+        let opened = self.store().open_for_transfer(&self.stored, &|legacy| self.frontend.convert_legacy(legacy))?;
+        let Some(detach_record) = DetachRecord::read(&self.stored.path) else { return Ok(None) };
+        if writes_project_files(&opened.specification.batch) {
+            self.check_project_dirs(&opened.specification.batch, "attach")?;
         }
-        Ok(Some(OpenBatch::continued(self, opened, RunMode::Download(Box::new(detached)))))
+        Ok(Some(OpenBatch::from_existing(self, opened, RunMode::Download(Box::new(detach_record)))))
     }
 
-    /// Finds a batch that another machine has started on these hosts, and creates a directory for it. Its files go to the current
-    /// directory.
+    /// Finds a batch that another machine started on `cluster`, and creates a local batch directory for it.
+    ///
+    /// The batch's output files will be downloaded to the current directory.
     pub fn adopt(
-        store: &Store,
+        store: &BatchStore,
         cluster: &Cluster,
         id_prefix: &str,
         frontend: Arc<dyn Frontend>,
     ) -> Result<Self, Error> {
-        let (Origin { id, mut specification, journal }, detached) = block_on(client::find(cluster, id_prefix))?;
-        if let Ok(known) = store.named(id.as_str()) {
-            return Ok(Self::new(known, frontend));
+        let (InitialBatchState { id, mut specification, journal }, detach_record) =
+            block_on(client::find_remote_batch(cluster, id_prefix))?;
+        if let Ok(existing) = store.resolve(id.as_str()) {
+            return Ok(Self::new(existing, frontend));
         }
-        specification.batch.folder = std::env::current_dir()?;
-        specification.batch.root = specification.batch.folder.clone();
+        specification.batch.working_dir = std::env::current_dir()?;
+        specification.batch.root = specification.batch.working_dir.clone();
         let stored = store.adopt(&id, &specification, &journal)?;
-        detached.write(&stored.path)?;
+        detach_record.write(&stored.path)?;
         Ok(Self::new(stored, frontend))
     }
 }
 
 /// Returns true if a download may write to the project directory.
-fn writes_files(Batch { jobs, printing, .. }: &Batch) -> bool {
+fn writes_project_files(Batch { jobs, output, .. }: &Batch) -> bool {
     let has_outputs = |job: &Job| !job.is_command() || !job.outputs.is_empty() || job.sync.is_some();
-    let logs = [&printing.results, &printing.joblog, &printing.report, &printing.metrics];
-    jobs.iter().any(has_outputs) || logs.iter().any(|path| path.is_some())
+    let log_paths = [&output.results_dir, &output.joblog_path, &output.report_path, &output.metrics_path];
+    jobs.iter().any(has_outputs) || log_paths.iter().any(|path| path.is_some())
 }

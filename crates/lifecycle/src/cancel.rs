@@ -7,24 +7,24 @@ use std::time::Duration;
 use titan_config::cluster::Host;
 use titan_config::text::printable;
 use titan_config::{Diagnostic, Error, ErrorKind};
-use titan_control::client::{Client, Delivery};
+use titan_control::client::{BatchClient, RequestDelivery};
 use titan_engine::driver::handshake::{AcceptedBuilds, read_hello, rendezvous_name, shut_down_agent};
 use titan_engine::outcome::BatchOutcome;
 use titan_engine::runtime::block_on;
 use titan_engine::tally::files::FileSummary;
-use titan_engine::tasks::inputs::Inputs;
+use titan_engine::tasks::inputs::RequiredInputs;
 use titan_launch::each_host::on_each_host;
-use titan_launch::{LaunchError, Launching, launcher_for};
-use titan_manager::journal::{Aside, Entry};
-use titan_manager::{End, Verdict};
+use titan_launch::{LaunchContext, LaunchError, launcher_for};
+use titan_manager::journal::{JournalEntry, TimelineEvent};
+use titan_manager::{BatchCompletion, FinishReason};
 use titan_proto::id::Epoch;
-use titan_spec::batch::printing::{Order, Printing, Tag, TaskOutput, Verbosity};
-use titan_store::detached::Detached;
-use titan_store::dir::{BatchDir, Conclusion, Opened};
-use titan_store::ended::{BatchState, EndMark};
-use titan_store::leftovers::Leftovers;
-use titan_store::request::Request;
-use titan_store::spool::kept;
+use titan_spec::batch::output::{LineTag, OutputOrder, OutputSettings, TaskOutputMode, Verbosity};
+use titan_store::detached::DetachRecord;
+use titan_store::dir::{BatchDir, BatchExit, OpenedBatch};
+use titan_store::end_marker::{BatchLifecycle, EndMarker};
+use titan_store::request::BatchRequest;
+use titan_store::retained_files::RetainedFileIndex;
+use titan_store::spool::retained_output;
 use titan_store::{now_ms, view};
 use tokio::time::{sleep, timeout};
 
@@ -33,164 +33,177 @@ use crate::handle::BatchHandle;
 use crate::output_files;
 use crate::run::{OpenBatch, RunMode};
 
-/// Time after which the user is told that the batch has not stopped yet.
+/// Delay before reporting that the batch has not stopped yet.
 const NOTICE_DELAY: Duration = Duration::from_secs(8);
-/// Maximum wait for the batch to stop. Its manager gives tasks some seconds to exit.
+/// Maximum time to wait for the batch to stop. This includes the grace period that the manager gives to running tasks.
 const STOP_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Runs an open batch to its end.
-type Execute<'a> = &'a dyn Fn(OpenBatch) -> Result<(), LifecycleError>;
+/// A callback that runs an open batch to completion.
+type ExecuteFn<'a> = &'a dyn Fn(OpenBatch) -> Result<(), LifecycleError>;
 
 #[derive(Debug)]
-pub struct Cancellation {
-    /// The batch may have finished before the request arrived.
-    pub end: EndMark,
-    /// Whether results are left to download.
+pub struct CancelOutcome {
+    /// The final state. It is not `Cancelled` if the batch finished before the request arrived.
+    pub end_marker: EndMarker,
+    /// Whether the hosts still have results to download.
     pub has_remote_results: bool,
 }
 
 impl BatchHandle {
-    /// Cancels the batch and waits until it has stopped. `execute` is called if a manager has to collect the outputs of services.
-    pub fn cancel(&self, execute: Execute<'_>) -> Result<Cancellation, LifecycleError> {
+    /// Cancels the batch and waits until it has stopped.
+    ///
+    /// Calls `execute` if a manager has to run in order to collect the outputs of services.
+    pub fn cancel(&self, execute: ExecuteFn<'_>) -> Result<CancelOutcome, LifecycleError> {
         let path = &self.stored.path;
-        if EndMark::read(path).is_some() && !self.is_on_hosts() {
+        if EndMarker::read(path).is_some() && !self.is_detached() {
             self.release_allocations();
         }
-        let cancel = async |client: Client| client.request(&Request::Cancel, &Inputs::default()).await;
-        let end = match self.request("cancel", cancel)? {
-            Delivery::Committed => block_on(self.wait_until_stopped())?,
-            Delivery::NoManager => None,
+        let cancel =
+            async |client: BatchClient| client.request(&BatchRequest::Cancel, &RequiredInputs::default()).await;
+        let end_marker = match self.request("cancel", cancel)? {
+            RequestDelivery::Committed => block_on(self.wait_until_stopped())?,
+            RequestDelivery::NoManager => None,
         };
-        let end = match end.or_else(|| EndMark::read(path)) {
-            Some(end) => end,
+        let end_marker = match end_marker.or_else(|| EndMarker::read(path)) {
+            Some(end_marker) => end_marker,
             None => self.cancel_interrupted(execute)?,
         };
-        Ok(Cancellation { has_remote_results: self.release_if_empty(&end)?, end })
+        Ok(CancelOutcome { has_remote_results: self.release_if_empty(&end_marker)?, end_marker })
     }
 
-    /// Describes what `titan fetch` would download.
-    pub fn describe_kept_files(&self) -> Vec<String> {
+    /// Describes the files that `titan fetch` would download.
+    pub fn describe_retained_files(&self) -> Vec<String> {
         let specification = self.partial_specification().ok();
-        let files = specification.and_then(|it| FileSummary::read(&self.stored.path, &it.batch, false).ok());
-        files.map(|files| files.kept_messages(&self.stored.command("fetch"))).unwrap_or_default()
+        let summary = specification
+            .and_then(|specification| FileSummary::read(&self.stored.path, &specification.batch, false).ok());
+        summary.map(|summary| summary.retained_file_messages(&self.stored.command("fetch"))).unwrap_or_default()
     }
 
-    fn open_hosts(&self) -> Result<Opened, Error> {
-        self.store().open(&self.stored, &|earlier| self.frontend.convert_hosts(earlier))
+    /// Locks and opens the batch for a caller that only needs its hosts.
+    fn open_for_hosts(&self) -> Result<OpenedBatch, Error> {
+        self.store().open(&self.stored, &|legacy| self.frontend.convert_legacy_hosts(legacy))
     }
 
-    /// Returns `None` if the manager was interrupted before it had stopped the batch.
-    async fn wait_until_stopped(&self) -> Result<Option<EndMark>, LifecycleError> {
-        let client = Client::new(&self.stored);
+    /// Waits for the batch to stop. Returns `None` if the manager was interrupted before it could stop the batch.
+    async fn wait_until_stopped(&self) -> Result<Option<EndMarker>, LifecycleError> {
+        let client = BatchClient::new(&self.stored);
         let stopped = async {
-            timeout(STOP_TIMEOUT, client.wait_for_end()).await.unwrap_or_else(|_| {
-                let problem = "the request is recorded, but the batch has not stopped yet";
-                Err(Error::local(problem).with_hint(format!("check its state: {}", self.stored.command("status"))))
+            timeout(STOP_TIMEOUT, client.wait_for_exit()).await.unwrap_or_else(|_| {
+                let message = "the request is recorded, but the batch has not stopped yet";
+                Err(Error::local(message).with_hint(format!("check its state: {}", self.stored.command("status"))))
             })
         };
-        let report_wait = async {
+        let delayed_notice = async {
             sleep(NOTICE_DELAY).await;
             let manager = client.owner().process().map_or_else(|| "the hosts".to_owned(), ToString::to_string);
             self.frontend.progress(&format!("waiting for {manager} to cancel the batch"));
             std::future::pending().await
         };
-        let end = tokio::select! {
-            end = stopped => end,
-            never = report_wait => never,
+        let result = tokio::select! {
+            result = stopped => result,
+            never = delayed_notice => never,
         };
-        end.map_err(|source| LifecycleError::Request {
-            attempt: "cancel",
+        result.map_err(|source| LifecycleError::Request {
+            operation: "cancel",
             batch: self.stored.id.clone(),
             source,
-            ending: None,
+            shutdown_reason: None,
         })
     }
 
-    /// Removes a cancelled batch from its hosts if there is nothing to download. Returns true if results remain there.
-    fn release_if_empty(&self, end: &EndMark) -> Result<bool, Error> {
-        let Some(detached) = Detached::of(&self.stored.path) else { return Ok(false) };
+    /// Removes a cancelled batch from its hosts if there is nothing to download. Returns `true` if results remain on
+    /// the hosts.
+    fn release_if_empty(&self, end_marker: &EndMarker) -> Result<bool, Error> {
+        let Some(detach_record) = DetachRecord::read(&self.stored.path) else { return Ok(false) };
         // The logs of services count as results.
         let has_services = self.partial_specification()?.batch.jobs.iter().any(|job| job.service.is_some());
-        if has_services || end.verdict.completed + end.verdict.failed > 0 {
+        if has_services || end_marker.completion.completed + end_marker.completion.failed > 0 {
             return Ok(true);
         }
-        // If a download has the directory open, it does the same.
-        let Ok(opened) = self.store().open_shared(&self.stored, &|earlier| self.frontend.convert_hosts(earlier)) else {
+        // If a download holds the directory lock, that download will release the batch.
+        let Ok(opened) =
+            self.store().open_for_transfer(&self.stored, &|legacy| self.frontend.convert_legacy_hosts(legacy))
+        else {
             return Ok(false);
         };
-        if let Some(copy) = self.current_state()?.copy {
-            keep_interrupted_output(&copy.path, &opened.directory)?;
+        if let Some(snapshot) = self.current_state()?.snapshot {
+            import_interrupted_output(&snapshot.path, &opened.directory)?;
         }
-        let &EndMark { verdict, exit_code, state, at_ms } = end;
-        opened.directory.conclude(Conclusion {
-            verdict,
+        let &EndMarker { completion, exit_code, state, at_ms } = end_marker;
+        opened.directory.record_exit(BatchExit {
+            completion,
             exit_code,
             is_final: true,
             state,
             ended_at_ms: Some(at_ms),
         })?;
-        let messages = [vec![self.describe_end(end)], self.describe_kept_files()].concat();
+        let messages = [vec![self.describe_outcome(end_marker)], self.describe_retained_files()].concat();
         output_files::write_messages(&self.stored.path, &messages)?;
         block_on(async {
-            self.release(&detached).await;
+            self.release(&detach_record).await;
             Ok(false)
         })
     }
 
-    /// Cancels the unfinished tasks of a batch that has no manager, and stops what still runs on its hosts.
-    fn cancel_interrupted(&self, execute: Execute<'_>) -> Result<EndMark, LifecycleError> {
+    /// Cancels the unfinished tasks of a batch that has no manager, and stops any agents left on its hosts.
+    fn cancel_interrupted(&self, execute: ExecuteFn<'_>) -> Result<EndMarker, LifecycleError> {
         self.collect_service_outputs(execute)?;
-        if let Some(end) = EndMark::read(&self.stored.path) {
-            return Ok(end);
+        if let Some(end_marker) = EndMarker::read(&self.stored.path) {
+            return Ok(end_marker);
         }
-        let opened = self.open_hosts()?;
+        let opened = self.open_for_hosts()?;
         self.stop_agents(&opened);
-        let Opened { directory, specification, past } = opened;
-        let counts = past.counts();
-        let verdict = Verdict {
-            end: End::Cancelled,
+        let OpenedBatch { directory, specification, recovered } = opened;
+        let counts = recovered.counts();
+        let completion = BatchCompletion {
+            reason: FinishReason::Cancelled,
             completed: counts.completed,
             failed: counts.failed,
             cancelled: counts.total.saturating_sub(counts.completed + counts.failed),
         };
-        let end = EndMark {
-            state: BatchState::Cancelled,
-            verdict,
+        let end_marker = EndMarker {
+            state: BatchLifecycle::Cancelled,
+            completion,
             exit_code: BatchOutcome::Cancelled.exit_code(),
             at_ms: now_ms(),
         };
-        let failed = |source| LifecycleError::Cancel { batch: self.stored.id.clone(), source };
-        if past.unreported().any(|end| specification.batch.jobs[end.task.job.0 as usize].is_command()) {
-            directory.journal().append([Entry::CancelRequested], None);
-            directory.keep_unprinted().map_err(failed)?;
+        let cancel_error = |source| LifecycleError::Cancel { batch: self.stored.id.clone(), source };
+        if recovered
+            .unreported_outcomes()
+            .any(|outcome| specification.batch.jobs[outcome.task.job.0 as usize].is_command())
+        {
+            directory.journal().append([JournalEntry::CancelRequested], None);
+            directory.keep_unprinted().map_err(cancel_error)?;
         }
-        let EndMark { state, exit_code, at_ms, .. } = end;
+        let EndMarker { state, exit_code, at_ms, .. } = end_marker;
         directory
-            .conclude(Conclusion { verdict, exit_code, is_final: true, state, ended_at_ms: Some(at_ms) })
-            .map_err(failed)?;
-        Ok(end)
+            .record_exit(BatchExit { completion, exit_code, is_final: true, state, ended_at_ms: Some(at_ms) })
+            .map_err(cancel_error)?;
+        Ok(end_marker)
     }
 
-    /// Lets a manager cancel a killed batch whose services have outputs, because they deliver them only when they stop gracefully.
-    fn collect_service_outputs(&self, execute: Execute<'_>) -> Result<(), LifecycleError> {
-        let mut open = OpenBatch::continued(self, self.open_hosts()?, RunMode::Resumed);
-        let OpenBatch { batch, directory, past, .. } = &mut open;
-        let has_outputs = batch.jobs.iter().any(|job| job.service.is_some() && job.returns_files());
-        if !has_outputs || past.ended.is_some() || past.is_cancel_requested || !batch.root.is_dir() {
+    /// Runs a manager to cancel a killed batch if its services have output files.
+    ///
+    /// A service delivers its outputs only when it is stopped gracefully, which requires a manager.
+    fn collect_service_outputs(&self, execute: ExecuteFn<'_>) -> Result<(), LifecycleError> {
+        let mut open_batch = OpenBatch::from_existing(self, self.open_for_hosts()?, RunMode::Resumed);
+        let OpenBatch { batch, directory, recovered, .. } = &mut open_batch;
+        let has_outputs = batch.jobs.iter().any(|job| job.service.is_some() && job.has_output_files());
+        if !has_outputs || recovered.exit.is_some() || recovered.is_cancel_requested || !batch.root.is_dir() {
             return Ok(());
         }
-        batch.add_hosts(&past.added_hosts);
-        // The manager also delivers the results that were not printed yet.
-        let tag = if *batch.printing.tasks.tag() == Tag::None { Tag::None } else { Tag::Values };
-        let mut tasks = TaskOutput::grouped(Order::Completion, tag);
-        if batch.printing.tasks.is_mute() || batch.printing.json {
-            tasks.mute();
+        batch.add_hosts(&recovered.added_hosts);
+        // The manager also delivers any results that have not been printed yet.
+        let tag = if *batch.output.mode.tag() == LineTag::None { LineTag::None } else { LineTag::Values };
+        let mut mode = TaskOutputMode::grouped(OutputOrder::Completion, tag);
+        if batch.output.mode.is_muted() || batch.output.json {
+            mode.mute();
         }
-        batch.printing = Printing { tasks, verbosity: Verbosity::Quiet, ..Printing::default() };
-        directory.journal().append([Entry::CancelRequested], None);
-        past.add(Entry::CancelRequested, true);
-        match execute(open) {
-            // `titan resume` can still deliver the outputs.
+        batch.output = OutputSettings { mode, verbosity: Verbosity::Quiet, ..OutputSettings::default() };
+        directory.journal().append([JournalEntry::CancelRequested], None);
+        recovered.add(JournalEntry::CancelRequested, true);
+        match execute(open_batch) {
+            // Abort the cancellation on a local error, so that `titan resume` can still deliver the outputs.
             Err(error) if error.kind() == ErrorKind::Local => return Err(error),
             Err(error) => self.frontend.warn(&Error::from(error).to_string()),
             Ok(()) => {}
@@ -198,71 +211,81 @@ impl BatchHandle {
         Ok(())
     }
 
-    /// Cancels the jobs and pods of a finished batch, whose scheduler may have been unreachable at its end.
+    /// Cancels the Slurm jobs and pods of a finished batch, in case their scheduler was unreachable when the batch
+    /// finished.
     fn release_allocations(&self) {
-        let is_requested = |host: &Host| host.pool().is_some_and(|pool| pool.idle.is_some());
-        if self.partial_specification().is_ok_and(|it| it.batch.cluster.hosts.iter().any(is_requested))
-            && let Ok(mut opened) = self.open_hosts()
+        let is_on_demand = |host: &Host| host.pool().is_some_and(|pool| pool.idle.is_some());
+        if self
+            .partial_specification()
+            .is_ok_and(|specification| specification.batch.cluster.hosts.iter().any(is_on_demand))
+            && let Ok(mut opened) = self.open_for_hosts()
         {
-            opened.specification.batch.cluster.hosts.retain(is_requested);
+            opened.specification.batch.cluster.hosts.retain(is_on_demand);
             self.stop_agents(&opened);
         }
     }
 
-    /// Stops the agents that are still running, and warns about those that will only exit when their lease expires.
-    fn stop_agents(&self, opened: &Opened) {
+    /// Stops the agents that are still running. Warns about unreachable agents, which exit only when their lease
+    /// expires.
+    fn stop_agents(&self, opened: &OpenedBatch) {
         let unreachable = match block_on(shut_down_agents(opened)) {
             Ok(unreachable) if unreachable.is_empty() => return,
             Ok(unreachable) => unreachable,
             Err(error) => return self.frontend.warn(&error.to_string()),
         };
-        let name = |host: &&Host| printable(&host.pool().map_or_else(|| host.name.clone(), |pool| pool.name));
-        let mut names: Vec<String> = unreachable.iter().map(name).collect();
+        let display_name = |host: &&Host| printable(&host.pool().map_or_else(|| host.name.clone(), |pool| pool.name));
+        let mut names: Vec<String> = unreachable.iter().map(display_name).collect();
         names.dedup();
-        let retry = match unreachable.iter().any(|host| host.pool().is_some()) {
+        let retry_hint = match unreachable.iter().any(|host| host.pool().is_some()) {
             true => format!("\n  to cancel its jobs or pods sooner, run again: {}", self.stored.command("cancel")),
             false => String::new(),
         };
         self.frontend.warn(&format!(
-            "cannot reach {}; any tasks still running there will stop when the lease expires{retry}",
+            "cannot reach {}; any tasks still running there will stop when the lease expires{retry_hint}",
             names.join(", ")
         ));
     }
 }
 
-/// Returns the hosts that could not be reached.
-async fn shut_down_agents(Opened { directory, specification, past }: &Opened) -> Result<Vec<&Host>, Error> {
+/// Shuts down the agent on each host, and returns the hosts that could not be reached.
+async fn shut_down_agents(
+    OpenedBatch { directory, specification, recovered }: &OpenedBatch,
+) -> Result<Vec<&Host>, Error> {
     let cluster = &specification.batch.cluster;
-    let launching =
-        Launching::new(cluster, directory.id().as_str(), Some(&directory.temporaries()))?.for_batch(directory);
+    let context =
+        LaunchContext::new(cluster, directory.id().as_str(), Some(&directory.temp_files()))?.for_batch(directory);
     let secret = specification.secret;
-    let epoch = Epoch(past.epoch.0 + 1);
-    let shut_down = move |host: Host, launching: Arc<Launching>| async move {
-        // The working directory may be gone, and is not needed to reach the agent.
-        let launcher = launcher_for(&Host { workdir: None, ..host.clone() }, &launching.ssh);
+    let epoch = Epoch(recovered.epoch.0 + 1);
+    let shut_down = move |host: Host, context: Arc<LaunchContext>| async move {
+        // The working directory may have been deleted, and is not needed to reach the agent.
+        let launcher = launcher_for(&Host { workdir: None, ..host.clone() }, &context.ssh);
         if let Some(allocator) = launcher.allocator() {
-            let is_gone = allocator.kill(&launching).await;
-            return if is_gone { Ok(()) } else { Err(LaunchError::lost("cannot cancel the allocation")) };
+            let is_cancelled = allocator.kill(&context).await;
+            return if is_cancelled { Ok(()) } else { Err(LaunchError::unreachable("cannot cancel the allocation")) };
         }
-        let mut link = launcher.launch(&launching, &rendezvous_name(secret, &host.name)).await?;
-        let (agent, _) = read_hello(&mut link, AcceptedBuilds::OwnOrRunning).await?;
+        let mut link = launcher.launch(&context, &rendezvous_name(secret, &host.name)).await?;
+        let (agent, _) = read_hello(&mut link, AcceptedBuilds::IdenticalOrRunning).await?;
         shut_down_agent(link, agent, epoch).await;
         Ok(())
     };
-    let results = on_each_host(cluster, &Arc::new(launching), shut_down).await;
+    let results = on_each_host(cluster, &Arc::new(context), shut_down).await;
     Ok(cluster.hosts.iter().zip(results).filter(|(_, (_, result))| result.is_err()).map(|(host, _)| host).collect())
 }
 
-/// Takes from the snapshot of a detached batch what `titan logs` and `titan fetch` need to know about interrupted tasks.
-fn keep_interrupted_output(snapshot: &Path, directory: &BatchDir) -> Result<(), Error> {
-    let known = Leftovers::read(directory.path())?.reports;
-    view::read(snapshot, |entry| match &entry {
-        Entry::Aside { aside: Aside::InVain { attempt, .. }, .. }
-            if kept::move_discarded(snapshot, directory.path(), *attempt) =>
+/// Imports the output and retained-file records of interrupted tasks from a detached batch's snapshot.
+///
+/// `titan logs` and `titan fetch` need them after the batch has been removed from its hosts.
+fn import_interrupted_output(snapshot: &Path, directory: &BatchDir) -> Result<(), Error> {
+    let existing_reports = RetainedFileIndex::read(directory.path())?.reports;
+    view::read_journal(snapshot, |entry| match &entry {
+        JournalEntry::Timeline { event: TimelineEvent::AttemptWasted { attempt, .. }, .. }
+            if retained_output::move_discarded(snapshot, directory.path(), *attempt) =>
         {
             directory.journal().append([entry], None);
         }
-        Entry::Aside { aside: Aside::KeptFiles { files, .. }, .. } if !known.iter().any(|(_, kept)| kept == files) => {
+        JournalEntry::Timeline { event: TimelineEvent::FilesRetained { files, .. }, .. }
+            if !existing_reports.iter().any(|(_, existing)| existing == files) =>
+        {
             directory.journal().append([entry], None);
         }
         _ => {}

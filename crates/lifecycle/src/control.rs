@@ -1,4 +1,4 @@
-//! Sends changes to a running batch.
+//! Sends control requests to a running batch.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -7,166 +7,198 @@ use std::time::Duration;
 use titan_config::Error;
 use titan_config::cluster::Host;
 use titan_config::text::printable;
-use titan_config::values::combine::Values;
-use titan_control::client::{Client, Delivery};
+use titan_config::values::combine::ValueRow;
+use titan_control::client::{BatchClient, RequestDelivery};
 use titan_engine::runtime::block_on;
-use titan_engine::tasks::inputs::{self, Inputs};
-use titan_spec::batch::change::changes;
+use titan_engine::tasks::inputs::{self, RequiredInputs};
+use titan_spec::batch::update::diff_services;
 use titan_spec::batch::{Batch, Job};
-use titan_store::Store;
-use titan_store::ended::EndMark;
-use titan_store::request::{Action, MAX_REQUEST_BYTES, Request, added_bytes};
+use titan_store::BatchStore;
+use titan_store::end_marker::EndMarker;
+use titan_store::request::{BatchRequest, ControlAction, MAX_REQUEST_BYTES, encoded_row_bytes};
 use tokio::time::timeout;
 
-use crate::earlier;
 use crate::error::LifecycleError;
 use crate::frontend::Frontend;
 use crate::handle::BatchHandle;
+use crate::related_batches;
 
-/// Boxed, so that the code that runs them is compiled once.
-type Requests<'a> = Box<dyn FnOnce(Client) -> Pin<Box<dyn Future<Output = Result<(), Error>> + 'a>> + 'a>;
+/// A callback that sends requests with a client. It is boxed so that `run_requests` is not monomorphized for each
+/// caller.
+type RequestFn<'a> = Box<dyn FnOnce(BatchClient) -> Pin<Box<dyn Future<Output = Result<(), Error>> + 'a>> + 'a>;
 
-/// In these methods, `attempt` completes the message "cannot … batch k3f9". Each returns once the batch has logged the change.
+/// Each method returns once the change is in the batch's journal. `operation` is the verb in the error message "cannot
+/// {operation} batch k3f9".
 impl BatchHandle {
-    pub fn send(&self, attempt: &'static str, action: Action) -> Result<(), LifecycleError> {
-        let is_retry = matches!(action, Action::Retry(_));
-        self.request(attempt, async |client| match client.request(&action.into(), &Inputs::default()).await? {
-            Delivery::NoManager if is_retry => {
-                let problem = if self.has_finished() { "it has finished" } else { "it is not running" };
-                Err(Error::usage(problem).with_hint(format!("run: {}", self.stored.way_on(" --retry-failed"))))
+    pub fn send(&self, operation: &'static str, action: ControlAction) -> Result<(), LifecycleError> {
+        let is_retry = matches!(action, ControlAction::Retry(_));
+        self.request(operation, async |client| {
+            match client.request(&action.into(), &RequiredInputs::default()).await? {
+                RequestDelivery::NoManager if is_retry => {
+                    let reason = if self.has_finished() { "it has finished" } else { "it is not running" };
+                    Err(Error::usage(reason)
+                        .with_hint(format!("run: {}", self.stored.resume_command(" --retry-failed"))))
+                }
+                delivery => self.require_manager(delivery),
             }
-            delivery => self.require_manager(delivery),
         })
     }
 
-    pub fn add_host(&self, attempt: &'static str, batch: &Batch, host: &Host) -> Result<(), LifecycleError> {
+    pub fn add_host(&self, operation: &'static str, batch: &Batch, host: &Host) -> Result<(), LifecycleError> {
         let ports = batch.cluster.scheduler.ports;
-        self.request(attempt, async |client| self.require_manager(client.add_host(host, ports).await?))
+        self.request(operation, async |client| self.require_manager(client.add_host(host, ports).await?))
     }
 
-    /// Adds tasks to the only job of a batch.
-    pub fn add_values(&self, attempt: &'static str, batch: &Batch, values: &[Values]) -> Result<(), LifecycleError> {
-        self.request(attempt, async |client| {
-            let files = input_files(&client, batch, &batch.jobs[0], values).await?;
+    /// Adds tasks to a batch that has a single job.
+    pub fn add_values(
+        &self,
+        operation: &'static str,
+        batch: &Batch,
+        values: &[ValueRow],
+    ) -> Result<(), LifecycleError> {
+        self.request(operation, async |client| {
+            let files = collect_input_files(&client, batch, &batch.jobs[0], values).await?;
             self.require_manager(send_values(&client, values, files).await?)
         })
     }
 
-    /// Updates the running batch of the same file as `batch`, if there is one and both have only services. Returns that batch.
+    /// Applies the services in `batch` to the running batch of the same batch file, and returns a handle to the running
+    /// batch.
+    ///
+    /// Returns `None` if no such batch is running, or if either batch has a job that is not a service.
     pub fn update_services(
         batch: &Batch,
-        store: &Store,
+        store: &BatchStore,
         frontend: &Arc<dyn Frontend>,
     ) -> Result<Option<Self>, LifecycleError> {
-        const ATTEMPT: &str = "update the services of";
-        let running = earlier::of_same_file(batch, store, &**frontend).find(|(other, _)| other.is_under_way());
-        let Some((stored, _)) = running else { return Ok(None) };
-        let running = Self::new(stored, Arc::clone(frontend));
-        let current = running.specification()?.batch;
-        if current.jobs.iter().chain(&batch.jobs).any(|job| job.service.is_none()) {
+        const OPERATION: &str = "update the services of";
+        let running_batch = related_batches::find(batch, store, &**frontend).find(|(other, _)| other.is_running());
+        let Some((stored, _)) = running_batch else { return Ok(None) };
+        let handle = Self::new(stored, Arc::clone(frontend));
+        let current_batch = handle.specification()?.batch;
+        if current_batch.jobs.iter().chain(&batch.jobs).any(|job| job.service.is_none()) {
             return Ok(None);
         }
-        let changes = changes(&current.jobs, &batch.jobs).map_err(|problem| {
-            let stored = &running.stored;
-            Error::usage(format!("cannot update the services running in batch {}: {problem}", stored.id))
+        let changes = diff_services(&current_batch.jobs, &batch.jobs).map_err(|error| {
+            let stored = &handle.stored;
+            Error::usage(format!("cannot update the services running in batch {}: {error}", stored.id))
                 .with_hint(format!("cancel the batch, then start it again: {}", stored.command("cancel")))
         })?;
-        let update = Request::UpdateServices(changes);
-        running.request(ATTEMPT, async |client| match client.request(&update, &inputs::of_services(batch)).await {
-            Ok(Delivery::Committed) => Ok(()),
-            Ok(Delivery::NoManager) => {
-                Err(Error::local("they have stopped").with_hint("run the command again to start them"))
+        let update = BatchRequest::UpdateServices(changes);
+        handle.request(OPERATION, async |client| {
+            match client.request(&update, &inputs::for_services(batch)).await {
+                Ok(RequestDelivery::Committed) => Ok(()),
+                Ok(RequestDelivery::NoManager) => {
+                    Err(Error::local("they have stopped").with_hint("run the command again to start them"))
+                }
+                Err(error) => Err(Error { problem: printable(&error.problem), ..error }),
             }
-            Err(error) => Err(Error { problem: printable(&error.problem), ..error }),
         })?;
-        Ok(Some(running))
+        Ok(Some(handle))
     }
 
-    /// Runs requests to the batch. If the front end interrupts them, the error says whether they took effect.
+    /// Calls `requests` with a client for this batch.
+    ///
+    /// If the front end interrupts the call, the error states whether the requests took effect.
     pub(crate) fn request<T>(
         &self,
-        attempt: &'static str,
-        requests: impl AsyncFnOnce(Client) -> Result<T, Error>,
+        operation: &'static str,
+        requests: impl AsyncFnOnce(BatchClient) -> Result<T, Error>,
     ) -> Result<T, LifecycleError> {
-        let mut value = None;
+        let mut output = None;
         self.run_requests(
-            attempt,
-            Box::new(|client| Box::pin(async { requests(client).await.map(|it| value = Some(it)) })),
+            operation,
+            Box::new(|client| Box::pin(async { requests(client).await.map(|value| output = Some(value)) })),
         )?;
-        Ok(value.expect("the requests have succeeded"))
+        Ok(output.expect("output is set when the requests succeed"))
     }
 
-    fn run_requests(&self, attempt: &'static str, requests: Requests<'_>) -> Result<(), LifecycleError> {
-        let failed =
-            |source, ending| LifecycleError::Request { attempt, batch: self.stored.id.clone(), source, ending };
+    fn run_requests(&self, operation: &'static str, requests: RequestFn<'_>) -> Result<(), LifecycleError> {
+        let request_error = |source, shutdown_reason| LifecycleError::Request {
+            operation,
+            batch: self.stored.id.clone(),
+            source,
+            shutdown_reason,
+        };
         let result = block_on(async {
-            let mut endings = self.frontend.listen()?;
+            let mut shutdown = self.frontend.listen_for_shutdown()?;
             let (client, interrupt) = self.interruptible_client();
             let mut requests = requests(client);
-            let ending = tokio::select! {
-                result = &mut requests => return result.map_err(|error| failed(error, None)),
-                ending = endings.next() => ending,
+            let shutdown_reason = tokio::select! {
+                result = &mut requests => return result.map_err(|error| request_error(error, None)),
+                shutdown_reason = shutdown.next() => shutdown_reason,
             };
             interrupt.send_replace(true);
-            // A request in progress fails at once. Anything else is preparation.
+            // Poll once more. A request in flight sees the interrupt and fails immediately, so a future that is still
+            // pending was only preparing its request.
             let result = timeout(Duration::ZERO, requests).await;
             let result = result.unwrap_or_else(|_| Err(Error::local("interrupted; the request was withdrawn")));
-            result.map_err(|error| failed(error, Some(ending)))
+            result.map_err(|error| request_error(error, Some(shutdown_reason)))
         });
         self.frontend.stop_listening();
         result
     }
 
     fn has_finished(&self) -> bool {
-        EndMark::read(&self.stored.path).is_some()
+        EndMarker::read(&self.stored.path).is_some()
     }
 
-    fn require_manager(&self, delivery: Delivery) -> Result<(), Error> {
+    fn require_manager(&self, delivery: RequestDelivery) -> Result<(), Error> {
         match delivery {
-            Delivery::Committed => Ok(()),
-            Delivery::NoManager if self.has_finished() => Err(Error::usage("it has finished")
+            RequestDelivery::Committed => Ok(()),
+            RequestDelivery::NoManager if self.has_finished() => Err(Error::usage("it has finished")
                 .with_hint(format!("show its result with: {}", self.stored.command("status")))),
-            Delivery::NoManager => {
-                Err(Error::usage("it is not running").with_hint(format!("resume it first: {}", self.stored.way_on(""))))
-            }
+            RequestDelivery::NoManager => Err(Error::usage("it is not running")
+                .with_hint(format!("resume it first: {}", self.stored.resume_command("")))),
         }
     }
 }
 
-/// Returns the files that the new tasks need, which a manager on a host cannot read from this machine.
-async fn input_files(client: &Client, batch: &Batch, job: &Job, values: &[Values]) -> Result<Inputs, Error> {
+/// Collects the input files of the new tasks. They are sent with the request because a remote manager cannot read local
+/// files.
+async fn collect_input_files(
+    client: &BatchClient,
+    batch: &Batch,
+    job: &Job,
+    values: &[ValueRow],
+) -> Result<RequiredInputs, Error> {
     if !job.has_files() {
-        return Ok(Inputs::default());
+        return Ok(RequiredInputs::default());
     }
-    let first = client.count_tasks().await? as u32;
-    let inputs = inputs::of_added(batch, job, values, first).map_err(Error::from)?;
+    let first_index = client.count_tasks().await? as u32;
+    let inputs = inputs::for_added_values(batch, job, values, first_index).map_err(Error::from)?;
     let Some(path) = inputs.missing.first() else { return Ok(inputs) };
     let error = Error::usage(format!("input '{}' does not exist", printable(&path.to_string_lossy())));
     Err(error.with_hint("paths are relative to the directory in which the map was started"))
 }
 
-/// Sends the values in as many requests as they need.
-async fn send_values(client: &Client, values: &[Values], mut files: Inputs) -> Result<Delivery, Error> {
-    let mut sent = 0;
+/// Sends the values, split into requests of at most [`MAX_REQUEST_BYTES`].
+async fn send_values(
+    client: &BatchClient,
+    values: &[ValueRow],
+    mut files: RequiredInputs,
+) -> Result<RequestDelivery, Error> {
+    let mut sent_count = 0;
     loop {
-        let mut bytes = 0;
-        let fits = |values: &&Values| {
-            bytes += added_bytes(values);
-            bytes <= MAX_REQUEST_BYTES
+        let mut request_bytes = 0;
+        let fits = |row: &&ValueRow| {
+            request_bytes += encoded_row_bytes(row);
+            request_bytes <= MAX_REQUEST_BYTES
         };
-        let part: Vec<Values> = values[sent..].iter().take_while(fits).cloned().collect();
-        let count = part.len();
-        let error = match client.request(&Action::AddValues(part).into(), &std::mem::take(&mut files)).await {
-            Ok(Delivery::Committed) if sent + count < values.len() => {
-                sent += count;
+        let chunk: Vec<ValueRow> = values[sent_count..].iter().take_while(fits).cloned().collect();
+        let chunk_len = chunk.len();
+        let error = match client.request(&ControlAction::AddValues(chunk).into(), &std::mem::take(&mut files)).await {
+            Ok(RequestDelivery::Committed) if sent_count + chunk_len < values.len() => {
+                sent_count += chunk_len;
                 continue;
             }
-            Ok(Delivery::Committed) => return Ok(Delivery::Committed),
-            Ok(Delivery::NoManager) if sent == 0 => return Ok(Delivery::NoManager),
-            Ok(Delivery::NoManager) => Error::usage("it has stopped"),
+            Ok(RequestDelivery::Committed) => return Ok(RequestDelivery::Committed),
+            Ok(RequestDelivery::NoManager) if sent_count == 0 => return Ok(RequestDelivery::NoManager),
+            Ok(RequestDelivery::NoManager) => Error::usage("it has stopped"),
             Err(error) => error,
         };
-        let progress = if sent > 0 { format!(" (after adding the first {sent} tasks)") } else { String::new() };
+        let progress =
+            if sent_count > 0 { format!(" (after adding the first {sent_count} tasks)") } else { String::new() };
         return Err(Error { problem: error.problem + &progress, ..error });
     }
 }

@@ -1,90 +1,90 @@
-//! Hands a batch over to its hosts: before it starts, while it runs, or after an interruption.
+//! Hands a new, running or interrupted batch over to its hosts.
 
 use titan_config::cluster::Cluster;
 use titan_config::text::printable;
 use titan_config::{Error, ErrorKind};
-use titan_control::client::{Client, Handover, Placement, can_run_detached};
+use titan_control::client::{BatchClient, PreparedHandover, ReplicaPlacement, can_run_detached};
 use titan_control::daemon_hosts::daemon_hosts;
 use titan_engine::runtime::block_on;
-use titan_store::detached::Detached;
-use titan_store::ended::EndMark;
-use titan_store::ending::Endings;
+use titan_store::detached::DetachRecord;
+use titan_store::end_marker::EndMarker;
 use titan_store::lock;
-use titan_store::specification::{Earlier, refuse};
+use titan_store::shutdown::ShutdownReceiver;
+use titan_store::specification::{LegacySpecification, reject_legacy};
 
-use crate::error::{LifecycleError, Step};
-use crate::first_requests;
-use crate::frontend::{Level, Presenter};
+use crate::error::{LifecycleError, LifecycleStep};
+use crate::frontend::{MessageLevel, Presenter};
 use crate::handle::BatchHandle;
-use crate::run::{Run, RunMode};
+use crate::initial_allocations;
+use crate::run::{BatchRun, RunMode};
 
-impl Run<'_> {
+impl BatchRun<'_> {
     /// Starts a new batch on its hosts, without running a manager locally.
     pub async fn detach(
         self,
-        placement: &Placement,
+        placement: &ReplicaPlacement,
         presenter: &dyn Presenter,
-        mut endings: Endings,
-    ) -> Result<Detached, LifecycleError> {
-        if !self.ready.batch().cluster.hosts.iter().any(can_run_detached) {
+        mut shutdown: ShutdownReceiver,
+    ) -> Result<DetachRecord, LifecycleError> {
+        if !self.prepared.batch().cluster.hosts.iter().any(can_run_detached) {
             return Err(Error::usage("cannot detach the batch: all of its hosts depend on the local machine").into());
         }
-        self.install_venv(presenter, &mut endings).await?;
-        let Self { handle, mode, ready, .. } = self;
-        let cluster = &ready.batch().cluster;
-        let directory = ready.directory();
-        let mut report = |message: &str| presenter.show(Level::Info, message);
-        left_out_host(cluster).inspect(|message| report(message));
-        let client = Client::new(&handle.stored);
-        let prepared = tokio::select! {
-            prepared = client.prepare_start(&refuse, ready, placement, &mut report) => prepared,
-            ending = endings.next() => return Err(handle.interrupted(Step::StartDetached, ending)),
+        self.install_venv(presenter, &mut shutdown).await?;
+        let Self { handle, mode, prepared, .. } = self;
+        let cluster = &prepared.batch().cluster;
+        let directory = prepared.directory();
+        let mut report = |message: &str| presenter.show(MessageLevel::Info, message);
+        describe_excluded_host(cluster).inspect(|message| report(message));
+        let client = BatchClient::new(&handle.stored);
+        let result = tokio::select! {
+            result = client.prepare_detached_start(&reject_legacy, prepared, placement, &mut report) => result,
+            reason = shutdown.next() => return Err(handle.interrupted_error(LifecycleStep::StartDetached, reason)),
         };
-        if matches!(mode, RunMode::New) && prepared.as_ref().is_err_and(|error| error.kind == ErrorKind::Usage) {
+        if matches!(mode, RunMode::New) && result.as_ref().is_err_and(|error| error.kind == ErrorKind::Usage) {
             directory.discard();
         }
-        let handover = prepared?;
+        let handover = result?;
         presenter.clear();
-        let detached = handle.commit(handover).await?;
+        let detach_record = handle.commit_handover(handover).await?;
         tokio::select! {
-            checked = first_requests::check(&client, &detached, cluster, &*handle.frontend) => checked?,
-            _ = endings.next() => {}
+            result = initial_allocations::check(&client, &detach_record, cluster, &*handle.frontend) => result?,
+            _ = shutdown.next() => {}
         }
-        Ok(detached)
+        Ok(detach_record)
     }
 }
 
 impl BatchHandle {
     /// Detaches a running or interrupted batch.
-    pub fn detach(&self, placement: &Placement) -> Result<Detached, LifecycleError> {
+    pub fn detach(&self, placement: &ReplicaPlacement) -> Result<DetachRecord, LifecycleError> {
         let path = &self.stored.path;
-        if let Some(end) = EndMark::read(path).filter(|_| lock::holder(path).is_none()) {
-            return Err(LifecycleError::DetachFinished(self.describe_end(&end)));
+        if let Some(end_marker) = EndMarker::read(path).filter(|_| lock::batch_holder(path).is_none()) {
+            return Err(LifecycleError::DetachFinished(self.describe_outcome(&end_marker)));
         }
         let cluster = self.specification()?.batch.cluster;
-        self.check_hosts(&cluster, placement)?;
-        left_out_host(&cluster).inspect(|message| self.frontend.warn(message));
+        self.check_manager_hosts(&cluster, placement)?;
+        describe_excluded_host(&cluster).inspect(|message| self.frontend.warn(message));
         self.request("detach", async |client| client.check_local_manager().await)?;
         block_on(async {
-            let mut endings = self.frontend.listen()?;
+            let mut shutdown = self.frontend.listen_for_shutdown()?;
             let client = self.client();
             let store = self.store();
-            let convert = |earlier: &Earlier<'_>| self.frontend.convert(earlier);
+            let convert = |legacy: &LegacySpecification<'_>| self.frontend.convert_legacy(legacy);
             let mut report = |message: &str| self.frontend.progress(message);
             let handover = tokio::select! {
-                prepared = client.prepare_detach(&store, &convert, placement, &mut report) => prepared?,
-                ending = endings.next() => return Err(self.interrupted(Step::Detach, ending)),
+                result = client.prepare_detach(&store, &convert, placement, &mut report) => result?,
+                reason = shutdown.next() => return Err(self.interrupted_error(LifecycleStep::Detach, reason)),
             };
-            self.commit(handover).await
+            self.commit_handover(handover).await
         })
     }
 
-    /// Checks that hosts can take the batch over, before its current manager is disturbed.
-    fn check_hosts(&self, cluster: &Cluster, placement: &Placement) -> Result<(), LifecycleError> {
+    /// Checks that the hosts can take over the batch. This runs before the current manager is asked to stop.
+    fn check_manager_hosts(&self, cluster: &Cluster, placement: &ReplicaPlacement) -> Result<(), LifecycleError> {
         if !cluster.hosts.iter().any(can_run_detached) {
             return Err(LifecycleError::DetachLocal(Box::new(self.stored.clone())));
         }
-        let Placement::Hosts(names) = placement else { return Ok(()) };
+        let ReplicaPlacement::Hosts(names) = placement else { return Ok(()) };
         let daemons = daemon_hosts(cluster);
         match names.iter().find(|name| daemons.iter().all(|host| host.name != **name)) {
             Some(name) => Err(LifecycleError::UnknownManager {
@@ -97,15 +97,15 @@ impl BatchHandle {
     }
 
     /// Commits a handover, and prints the batch's ID.
-    async fn commit(&self, handover: Handover) -> Result<Detached, LifecycleError> {
-        let detached = handover.commit(&mut |message| self.frontend.warn(message)).await?;
+    async fn commit_handover(&self, handover: PreparedHandover) -> Result<DetachRecord, LifecycleError> {
+        let detach_record = handover.commit(&mut |message| self.frontend.warn(message)).await?;
         self.frontend.print(self.stored.id.as_str()).map_err(LifecycleError::Stdout)?;
-        Ok(detached)
+        Ok(detach_record)
     }
 }
 
 /// Describes the first host that a detached batch cannot use.
-fn left_out_host(cluster: &Cluster) -> Option<String> {
+fn describe_excluded_host(cluster: &Cluster) -> Option<String> {
     let host = cluster.hosts.iter().find(|host| !can_run_detached(host))?;
     Some(format!("not using {}: a detached batch must be able to run without the local machine", printable(&host.name)))
 }

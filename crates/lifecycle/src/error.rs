@@ -1,4 +1,4 @@
-//! The errors of the lifecycle, with their hints and exit codes.
+//! The error type of this crate, with its hints and exit codes.
 
 use std::io;
 use std::path::PathBuf;
@@ -8,71 +8,71 @@ use titan_config::{Diagnostic, Error, ErrorKind};
 use titan_engine::exit_code;
 use titan_proto::id::BatchId;
 use titan_spec::hosts::HostError;
-use titan_store::Stored;
-use titan_store::ending::Ending;
+use titan_store::StoredBatch;
+use titan_store::shutdown::ShutdownReason;
 
 #[derive(Debug, thiserror::Error)]
 pub enum LifecycleError {
-    /// An error of a lower layer, which has its own kind and hint.
+    /// An error from a lower layer, which carries its own kind and hint.
     #[error("{}", .0.problem)]
     Engine(Error),
     #[error(transparent)]
-    File(#[from] ConfigError),
+    ConfigFile(#[from] ConfigError),
     #[error(transparent)]
     Hosts(HostError),
     #[error("no batches found")]
     NoBatches,
     #[error("cannot access directory {}: {source}", path.display())]
-    BaseMissing { path: PathBuf, source: io::Error },
-    /// `command` is the one that continues the batch.
+    BaseDirMissing { path: PathBuf, source: io::Error },
+    /// `command` is the subcommand that the hint suggests for continuing the batch.
     #[error("cannot access the batch's working directory {}: {source}", path.display())]
-    ProjectMissing { batch: Box<Stored>, command: &'static str, path: PathBuf, source: io::Error },
+    ProjectDirMissing { batch: Box<StoredBatch>, command: &'static str, path: PathBuf, source: io::Error },
     #[error("cannot resume batch {}: it is detached and managed by its hosts", .0.id)]
-    ResumeDetached(Box<Stored>),
+    ResumeDetached(Box<StoredBatch>),
     #[error("cannot add values to batch {0}: -a only applies to a batch that was interrupted while reading a pipe")]
-    NoPipe(BatchId),
+    NoInterruptedPipe(BatchId),
     #[error("cannot use the new inputs: {0}")]
     NewInputs(#[source] io::Error),
     /// Contains the description of the finished batch.
     #[error("{0}")]
     DetachFinished(String),
     #[error("cannot detach batch {}: all of its hosts depend on the local machine", .0.id)]
-    DetachLocal(Box<Stored>),
+    DetachLocal(Box<StoredBatch>),
     #[error("--managers: '{host}' is not a host that can manage batch {batch}")]
     UnknownManager { batch: BatchId, host: String, candidates: Vec<String> },
-    /// Contains the problems of the hosts.
+    /// Contains the error message of each host.
     #[error("no usable workers: {0}")]
     NoWorkers(String),
-    /// Contains Slurm's refusal of each pool.
+    /// Contains Slurm's rejection message for each pool.
     #[error("no usable workers:\n  {}", .0.join("\n  "))]
-    PoolsRefused(Vec<String>),
+    PoolsRejected(Vec<String>),
     #[error("the batch no longer exists on its hosts")]
-    Lost { batch: Box<Stored>, is_adopted: bool },
+    BatchLost { batch: Box<StoredBatch>, is_adopted: bool },
     #[error("cannot write: {0}")]
     Write(#[source] io::Error),
     #[error("cannot write: {source}")]
-    Download { batch: Box<Stored>, source: io::Error },
+    Download { batch: Box<StoredBatch>, source: io::Error },
     #[error("cannot write to stdout: {0}")]
     Stdout(#[source] io::Error),
     #[error("cannot cancel batch {batch}: {source}")]
     Cancel { batch: BatchId, source: io::Error },
-    /// `attempt` completes "cannot … batch". `ending` is the signal that interrupted the request.
-    #[error("cannot {attempt} batch {batch}: {}", source.problem)]
-    Request { attempt: &'static str, batch: BatchId, source: Error, ending: Option<Ending> },
-    #[error("{}", step.interruption(batch))]
-    Interrupted { batch: Box<Stored>, step: Step, ending: Ending },
+    /// A control request failed. `shutdown_reason` is set if a signal interrupted it.
+    #[error("cannot {operation} batch {batch}: {}", source.problem)]
+    Request { operation: &'static str, batch: BatchId, source: Error, shutdown_reason: Option<ShutdownReason> },
+    #[error("{}", step.interruption_message(batch))]
+    Interrupted { batch: Box<StoredBatch>, step: LifecycleStep, shutdown_reason: ShutdownReason },
 }
 
-/// A step outside the driver that a signal can interrupt.
+/// A step that runs outside the driver and can be interrupted by a signal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Step {
+pub enum LifecycleStep {
     InstallVenv,
     StartDetached,
     Detach,
 }
 
-impl Step {
-    fn interruption(self, batch: &Stored) -> String {
+impl LifecycleStep {
+    fn interruption_message(self, batch: &StoredBatch) -> String {
         match self {
             Self::InstallVenv => "interrupted while installing the Python environment".to_owned(),
             Self::StartDetached => {
@@ -89,10 +89,9 @@ impl LifecycleError {
             Self::Write(error) | Self::Stdout(error) if error.kind() == io::ErrorKind::BrokenPipe => {
                 exit_code::BROKEN_PIPE
             }
-            Self::Interrupted { ending, .. } | Self::Request { ending: Some(ending), .. } => {
-                exit_code::of_ending(*ending)
-            }
-            _ => exit_code::of_error(self.kind()),
+            Self::Interrupted { shutdown_reason, .. }
+            | Self::Request { shutdown_reason: Some(shutdown_reason), .. } => exit_code::for_shutdown(*shutdown_reason),
+            _ => exit_code::for_error(self.kind()),
         }
     }
 }
@@ -101,7 +100,7 @@ impl Diagnostic for LifecycleError {
     fn kind(&self) -> ErrorKind {
         match self {
             Self::Engine(error) | Self::Request { source: error, .. } => error.kind,
-            Self::NoWorkers(_) | Self::PoolsRefused(_) | Self::Lost { .. } => ErrorKind::Hosts,
+            Self::NoWorkers(_) | Self::PoolsRejected(_) | Self::BatchLost { .. } => ErrorKind::Hosts,
             Self::Write(_) | Self::Download { .. } | Self::Stdout(_) | Self::Cancel { .. } => ErrorKind::Local,
             _ => ErrorKind::Usage,
         }
@@ -112,22 +111,25 @@ impl Diagnostic for LifecycleError {
         Some(match self {
             Self::Engine(error) | Self::Request { source: error, .. } => error.remedy.clone()?,
             Self::Hosts(error) => error.hint()?,
-            Self::ProjectMissing { batch, command, .. } => format!(
+            Self::ProjectDirMissing { batch, command, .. } => format!(
                 "restore the directory, or make that path a symlink to its new location, then run: {}; or cancel the batch: {}",
                 batch.command(command),
                 batch.command("cancel")
             ),
             Self::ResumeDetached(batch) => format!("attach to download its results: {}", batch.command("attach")),
-            Self::NoPipe(_) => "omit -a, or run the values as a new batch with 'titan map'".to_owned(),
+            Self::NoInterruptedPipe(_) => "omit -a, or run the values as a new batch with 'titan map'".to_owned(),
             Self::DetachLocal(batch) => {
-                format!("to run the batch in the background on the local machine, use: {}", batch.way_on(" --detach"))
+                format!(
+                    "to run the batch in the background on the local machine, use: {}",
+                    batch.resume_command(" --detach")
+                )
             }
             Self::UnknownManager { candidates, .. } => format!("choose from: {}", candidates.join(", ")),
-            Self::Lost { is_adopted: true, .. } => {
+            Self::BatchLost { is_adopted: true, .. } => {
                 "the machine that started the batch may already have downloaded the results; check that machine"
                     .to_owned()
             }
-            Self::Lost { batch, .. } => format!("resume from the local state: {}", batch.command("resume")),
+            Self::BatchLost { batch, .. } => format!("resume from the local state: {}", batch.command("resume")),
             Self::Write(error) => match error.kind() {
                 StorageFull | QuotaExceeded => "free up disk space, or write to another location".to_owned(),
                 NotFound => "check whether the directory was moved or deleted".to_owned(),
@@ -155,7 +157,7 @@ impl From<Error> for LifecycleError {
 impl From<HostError> for LifecycleError {
     fn from(error: HostError) -> Self {
         match error {
-            HostError::File(error) => Self::File(error),
+            HostError::File(error) => Self::ConfigFile(error),
             error => Self::Hosts(error),
         }
     }

@@ -1,20 +1,20 @@
-//! What the command line and the Rust API supply to the lifecycle.
+//! The traits that the command line and the Rust API implement to interact with the user.
 
 use std::io;
 use std::panic::RefUnwindSafe;
 
 use titan_config::Error;
-use titan_engine::driver::{Ended, Observer};
-use titan_engine::sinks::Reporter;
-use titan_engine::summary::Summary;
-use titan_engine::tally::Tally;
-use titan_spec::batch::{Batch, FileMark};
-use titan_store::ending::Endings;
-use titan_store::specification::{Earlier, Specification, refuse};
+use titan_engine::driver::{BatchObserver, RunReport};
+use titan_engine::sinks::ResultReporter;
+use titan_engine::summary::RunSummary;
+use titan_engine::tally::BatchTally;
+use titan_spec::batch::{Batch, BatchFileInfo};
+use titan_store::shutdown::ShutdownReceiver;
+use titan_store::specification::{BatchSpecification, LegacySpecification, reject_legacy};
 
-/// The user of the lifecycle. Messages have no prefix and no final newline.
+/// Displays messages and supplies shutdown requests. Messages have no prefix and no trailing newline.
 ///
-/// The supertraits keep the auto traits of the released `titan::Tasks`.
+/// The supertraits are required so that the public `titan::Tasks` keeps its auto traits.
 pub trait Frontend: Send + Sync + RefUnwindSafe {
     /// Shows information about a batch that is about to run, unless the batch is quiet.
     fn notice(&self, _batch: &Batch, _message: &str) {}
@@ -24,56 +24,57 @@ pub trait Frontend: Send + Sync + RefUnwindSafe {
 
     fn warn(&self, message: &str);
 
-    /// Prints a line for programs: a JSON summary, or the ID of a detached batch.
+    /// Prints a line of machine-readable output: a JSON summary, or the ID of a detached batch.
     fn print(&self, _line: &str) -> io::Result<()> {
         Ok(())
     }
 
-    /// Starts to listen for requests to stop, such as signals. Called inside a runtime.
-    fn listen(&self) -> Result<Endings, Error> {
-        Ok(Endings::channel().1)
+    /// Starts listening for shutdown requests, such as signals. Called inside a Tokio runtime.
+    fn listen_for_shutdown(&self) -> Result<ShutdownReceiver, Error> {
+        Ok(ShutdownReceiver::channel().1)
     }
 
-    /// Called after a runtime that listened has shut down.
+    /// Called after the runtime that was listening for shutdown requests has exited.
     fn stop_listening(&self) {}
 
-    /// Converts a batch of format 1. It stores a command line, which only the command-line front end can parse.
-    fn convert(&self, earlier: &Earlier<'_>) -> Result<Specification, Error> {
-        refuse(earlier)
+    /// Converts a format 1 specification. That format stores a command line, which only the command-line front end can
+    /// parse.
+    fn convert_legacy(&self, legacy: &LegacySpecification<'_>) -> Result<BatchSpecification, Error> {
+        reject_legacy(legacy)
     }
 
-    /// Like [`Self::convert`], for a caller that needs only the hosts.
-    fn convert_hosts(&self, earlier: &Earlier<'_>) -> Result<Specification, Error> {
-        refuse(earlier)
+    /// Like [`Self::convert_legacy`], for a caller that needs only the hosts.
+    fn convert_legacy_hosts(&self, legacy: &LegacySpecification<'_>) -> Result<BatchSpecification, Error> {
+        reject_legacy(legacy)
     }
 
-    /// Returns the batch file that the body of a format 1 specification names.
-    fn file_mark(&self, _body: &[u8]) -> Option<FileMark> {
+    /// Extracts the batch file info from the body of a format 1 specification.
+    fn legacy_batch_file_info(&self, _body: &[u8]) -> Option<BatchFileInfo> {
         None
     }
 }
 
-/// The importance of a message during a run.
+/// The severity of a message that is shown during a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Level {
+pub enum MessageLevel {
     Info,
     Warning,
     /// A warning that is shown even if the batch is quiet.
-    Serious,
+    Critical,
 }
 
 /// Presents one run of a batch: its progress, its results and its summary.
 pub trait Presenter {
-    /// Returns the observer, which must keep the run's [`Monitor`](crate::Monitor) up to date.
-    fn observer(&mut self) -> &mut dyn Observer;
+    /// Returns the driver's observer, which must keep the run's [`BatchMonitor`](crate::BatchMonitor) up to date.
+    fn observer(&mut self) -> &mut dyn BatchObserver;
 
-    /// Returns the tally of that monitor.
-    fn tally(&self) -> &Tally;
+    /// Returns the tally of the run's monitor.
+    fn tally(&self) -> &BatchTally;
 
-    fn show(&self, level: Level, message: &str);
+    fn show(&self, level: MessageLevel, message: &str);
 
-    /// Returns the receiver of the results. Called once, right before the first task starts.
-    fn reporter(&mut self) -> Result<Box<dyn Reporter>, Error>;
+    /// Returns the reporter that receives task results. Called once, right before the first task starts.
+    fn take_reporter(&mut self) -> Result<Box<dyn ResultReporter>, Error>;
 
     /// Removes any progress display, and waits until all messages are written.
     fn clear(&self) {}
@@ -84,5 +85,5 @@ pub trait Presenter {
     }
 
     /// Shows the outcome, after it has been recorded. `is_final` is false if the batch can be resumed.
-    fn finished(&self, _summary: &Summary<'_>, _ended: &Ended, _is_final: bool) {}
+    fn show_outcome(&self, _summary: &RunSummary<'_>, _report: &RunReport, _is_final: bool) {}
 }

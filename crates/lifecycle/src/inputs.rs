@@ -1,16 +1,16 @@
-//! Takes the snapshot of a batch's inputs, and reports what it contains and what has changed since.
+//! Snapshots a batch's inputs, and reports the snapshot's contents and any later changes.
 
 use titan_config::Error;
-use titan_config::text::{counted, path_list, printable};
+use titan_config::text::{format_path_list, pluralize, printable};
 use titan_config::units::human_size;
-use titan_manager::journal::Past;
+use titan_manager::journal::RecoveredState;
 use titan_project::files::listing;
-use titan_project::files::listing::{Local, LocalKind};
+use titan_project::files::listing::{InputFile, InputFileKind};
 use titan_project::files::project::SharedFiles;
 use titan_project::snapshot;
-use titan_project::snapshot::{InputChanges, Snapshot};
-use titan_proto::files::parents;
-use titan_spec::batch::{Batch, Job, Kind};
+use titan_project::snapshot::{InputChanges, InputSnapshot};
+use titan_proto::files::parent_dirs;
+use titan_spec::batch::{Batch, BatchKind, Job};
 use titan_store::dir::BatchDir;
 use titan_store::view;
 
@@ -21,18 +21,22 @@ use crate::handle::BatchHandle;
 /// Which version of the shared inputs a resumed batch uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InputVersion {
-    /// The files as they were when the batch started
+    /// The files as they were when the batch started.
     Old,
-    /// The files as they are now
+    /// The files as they are now.
     New,
 }
 
-/// Takes the snapshot of a new batch. If that fails, the batch is discarded.
-pub(crate) fn take_first(batch: &Batch, directory: &BatchDir, frontend: &dyn Frontend) -> Result<(), LifecycleError> {
-    // A missing --base file fails the tasks instead, as in every release.
+/// Snapshots the inputs of a new batch. Discards the batch if a required snapshot fails.
+pub(crate) fn take_initial_snapshot(
+    batch: &Batch,
+    directory: &BatchDir,
+    frontend: &dyn Frontend,
+) -> Result<(), LifecycleError> {
+    // For backward compatibility, a missing `--base` file fails the tasks rather than the whole batch.
     let is_required =
-        matches!(batch.kind, Kind::File(_)) || batch.jobs.iter().any(|job| job.sync.is_some() || job.has_venv);
-    match Snapshot::is_needed(batch).then(|| take(batch, directory, frontend)) {
+        matches!(batch.kind, BatchKind::File(_)) || batch.jobs.iter().any(|job| job.sync.is_some() || job.has_venv);
+    match InputSnapshot::is_needed(batch).then(|| take_snapshot(batch, directory, frontend)) {
         Some(Err(error)) if is_required => {
             directory.discard();
             Err(error)
@@ -41,55 +45,69 @@ pub(crate) fn take_first(batch: &Batch, directory: &BatchDir, frontend: &dyn Fro
     }
 }
 
-fn take(batch: &Batch, directory: &BatchDir, frontend: &dyn Frontend) -> Result<(), LifecycleError> {
-    let mut report =
-        |job: &Job, shared: &SharedFiles| describe(job, shared).iter().for_each(|line| frontend.notice(batch, line));
+fn take_snapshot(batch: &Batch, directory: &BatchDir, frontend: &dyn Frontend) -> Result<(), LifecycleError> {
+    let mut report = |job: &Job, shared_files: &SharedFiles| {
+        describe_shared_files(job, shared_files).iter().for_each(|line| frontend.notice(batch, line));
+    };
     snapshot::take(batch, directory.path(), &mut report).map(drop).map_err(|error| Error::from(error).into())
 }
 
-fn describe(job: &Job, SharedFiles { files, left_out, git_problem }: &SharedFiles) -> Vec<String> {
+fn describe_shared_files(job: &Job, SharedFiles { files, excluded_paths, git_error }: &SharedFiles) -> Vec<String> {
     let mut lines = Vec::new();
     if job.sync.is_some() {
-        let (count, bytes) = listing::total(files);
-        let left_out =
-            if left_out.is_empty() { String::new() } else { format!("; leaving out {}", path_list(left_out)) };
-        lines.push(format!("syncing {} ({}){left_out}", counted(count as u64, "file"), human_size(bytes)));
+        let (count, bytes) = listing::count_files_and_bytes(files);
+        let exclusions = if excluded_paths.is_empty() {
+            String::new()
+        } else {
+            format!("; leaving out {}", format_path_list(excluded_paths))
+        };
+        lines.push(format!("syncing {} ({}){exclusions}", pluralize(count as u64, "file"), human_size(bytes)));
     }
-    if let Some(problem) = git_problem {
+    if let Some(error) = git_error {
         lines.push(format!(
             "leaving out tracked files that match .gitignore, if there are any: {}",
-            printable(&problem.to_string())
+            printable(&error.to_string())
         ));
     }
-    let checkpoint = job.checkpoint.as_ref().filter(|it| !it.path.has_holes()).and_then(|it| it.place(&[], 1).ok());
-    let is_sent = |place: &Vec<u8>| {
-        let is_inside = |local: &Local| parents(&local.place).chain([&local.place[..]]).any(|above| above == place);
-        files.iter().any(|local| local.kind != LocalKind::Folder && is_inside(local))
+    let checkpoint = job
+        .checkpoint
+        .as_ref()
+        .filter(|checkpoint| !checkpoint.path.has_placeholders())
+        .and_then(|checkpoint| checkpoint.expand_path(&[], 1).ok());
+    let is_uploaded = |path: &Vec<u8>| {
+        let is_inside = |file: &InputFile| {
+            parent_dirs(&file.task_path).chain([&file.task_path[..]]).any(|ancestor| ancestor == path)
+        };
+        files.iter().any(|file| file.kind != InputFileKind::Directory && is_inside(file))
     };
-    if let Some(place) = checkpoint.filter(is_sent) {
+    if let Some(path) = checkpoint.filter(is_uploaded) {
         lines.push(format!(
             "every task starts from the local checkpoint {}; to start from the beginning, delete or exclude it",
-            path_list([&place])
+            format_path_list([&path])
         ));
     }
-    let links: Vec<&Vec<u8>> = files.iter().filter(|local| local.is_outer_link()).map(|local| &local.place).collect();
-    if !links.is_empty() {
-        lines.push(format!("sending symlinks without their targets, which are elsewhere: {}", path_list(links)));
+    let symlinks: Vec<&Vec<u8>> =
+        files.iter().filter(|file| file.is_external_symlink()).map(|file| &file.task_path).collect();
+    if !symlinks.is_empty() {
+        lines.push(format!(
+            "sending symlinks without their targets, which are elsewhere: {}",
+            format_path_list(symlinks)
+        ));
     }
     lines
 }
 
-/// Reports the inputs that have changed since a batch started, and makes the batch use one version of them.
-pub(crate) fn choose(
+/// Reports the inputs that have changed since the batch started, and makes the batch use the given `version` of them.
+pub(crate) fn select_version(
     batch: &Batch,
     directory: &BatchDir,
-    past: &Past,
+    recovered: &RecoveredState,
     version: InputVersion,
     frontend: &dyn Frontend,
 ) -> Result<(), LifecycleError> {
-    let of_tasks = snapshot::modified_task_inputs(batch, past);
-    if !of_tasks.is_empty() {
-        let paths = path_list(&of_tasks);
+    let modified_task_inputs = snapshot::modified_task_inputs(batch, recovered);
+    if !modified_task_inputs.is_empty() {
+        let paths = format_path_list(&modified_task_inputs);
         frontend.notice(
             batch,
             &format!(
@@ -97,12 +115,12 @@ pub(crate) fn choose(
             ),
         );
     }
-    let Some(snapshot) = Snapshot::read(directory.path()) else { return Ok(()) };
-    let changes = match (snapshot.changes(batch, directory.path(), past), version) {
+    let Some(snapshot) = InputSnapshot::read(directory.path()) else { return Ok(()) };
+    let changes = match (snapshot.changes(batch, directory.path(), recovered), version) {
         (Ok(changes), _) => changes,
-        (Err(problem), InputVersion::New) => return Err(Error::from(problem).into()),
-        (Err(problem), InputVersion::Old) => {
-            frontend.notice(batch, &format!("{problem}; using the inputs as they were when the batch started"));
+        (Err(error), InputVersion::New) => return Err(Error::from(error).into()),
+        (Err(error), InputVersion::Old) => {
+            frontend.notice(batch, &format!("{error}; using the inputs as they were when the batch started"));
             return Ok(());
         }
     };
@@ -110,21 +128,21 @@ pub(crate) fn choose(
     if modified.is_empty() && added.is_empty() {
         return Ok(());
     }
-    let changed = format!("changed since the batch started: {}", path_list(modified.iter().chain(added)));
+    let summary = format!("changed since the batch started: {}", format_path_list(modified.iter().chain(added)));
     if version == InputVersion::New {
         frontend.notice(
             batch,
-            &format!("{changed}; the remaining tasks get the new version (for the old one, use --inputs old)"),
+            &format!("{summary}; the remaining tasks get the new version (for the old one, use --inputs old)"),
         );
         changes.accept_edited_outputs(directory.path()).map_err(LifecycleError::NewInputs)?;
-        return take(batch, directory, frontend);
+        return take_snapshot(batch, directory, frontend);
     }
     frontend.notice(
         batch,
-        &format!("{changed}; the remaining tasks get the old version (for the new one, use --inputs new)"),
+        &format!("{summary}; the remaining tasks get the old version (for the new one, use --inputs new)"),
     );
     if !unavailable.is_empty() {
-        let paths = path_list(unavailable);
+        let paths = format_path_list(unavailable);
         frontend.notice(
             batch,
             &format!(
@@ -136,13 +154,13 @@ pub(crate) fn choose(
 }
 
 impl BatchHandle {
-    /// Returns the paths that differ from the batch's snapshot, or `None` if this machine cannot tell.
+    /// Returns the paths that differ from the batch's snapshot, or `None` if they cannot be determined locally.
     pub fn changed_inputs(&self) -> Option<Vec<Vec<u8>>> {
         let stored = &self.stored;
-        let snapshot = Snapshot::read(&stored.path)?;
+        let snapshot = InputSnapshot::read(&stored.path)?;
         let batch = self.partial_specification().ok()?.batch;
-        let past = view::past(&stored.path).ok()?;
-        let changes = snapshot.changes(&batch, &stored.path, &past).ok()?;
+        let recovered = view::recover_state(&stored.path).ok()?;
+        let changes = snapshot.changes(&batch, &stored.path, &recovered).ok()?;
         Some(changes.modified.into_iter().chain(changes.added).collect())
     }
 }

@@ -1,19 +1,22 @@
 //! Starts, resumes, detaches, attaches to, controls and inspects batches. The command line and the Rust API are its front ends.
 //!
 //! ```text
-//! NewBatch::create ── open ──┐                    ┌─ execute ─► Finished
-//! BatchHandle::resume ───────┼─► OpenBatch ─► Run ┤
-//! BatchHandle::attach ───────┘      prepare       └─ detach ──► Detached
+//! NewBatch::create ── open ──┐                         ┌─ execute ─► FinishedRun
+//! BatchHandle::resume ───────┼─► OpenBatch ─► BatchRun ┤
+//! BatchHandle::attach ───────┘      prepare            └─ detach ──► DetachRecord
 //! ```
 //!
-//! A front end supplies a [`Frontend`] for messages and signals, and a [`Presenter`] for each run. It decides nothing about a batch.
+//! A front end supplies a [`Frontend`] for messages and signals, and a [`Presenter`] for each run. All decisions about
+//! a batch are made in this crate.
 //!
 //! # Layout
-//! - [`start`], [`resume`], [`attach`]: open a batch. [`batch_file`]: builds one from a file.
-//! - [`run`]: runs an open batch and records its outcome. [`monitor`]: publishes its status. [`logs`]: `--results` and `--joblog`.
-//! - [`handle`]: finds and inspects a stored batch. [`control`], [`cancel`], [`detach`]: change it.
-//! - [`inputs`]: the snapshot of the inputs. [`earlier`]: other batches of the same file. [`kernel`]: checks before a kernel runs.
-//! - [`agent`]: the roles in which Titan starts copies of the program.
+//! - [`start`], [`resume`] and [`attach`] open a batch. [`batch_file`] builds one from a file.
+//! - [`run`] runs an open batch and records its outcome. [`monitor`] publishes its status.
+//! - [`logs`] writes `--results` and `--joblog`. [`output_files`] names the files that capture background output.
+//! - [`handle`] finds and inspects a stored batch. [`control`], [`cancel`] and [`detach`] modify it.
+//! - [`inputs`] snapshots the inputs. [`related_batches`] finds other batches of the same file.
+//! - [`kernel`] validates a kernel run. [`initial_allocations`] checks that Slurm accepts a detached batch.
+//! - [`agent`] has the entry points for the copies of the program that Titan starts.
 
 #![forbid(unsafe_code)]
 #![expect(missing_docs, reason = "an internal crate: names that explain themselves have no comment")]
@@ -28,26 +31,26 @@ pub mod batch_file;
 mod cancel;
 mod control;
 mod detach;
-mod earlier;
 mod error;
-mod first_requests;
 mod frontend;
 mod handle;
+mod initial_allocations;
 mod inputs;
 pub mod kernel;
 pub mod logs;
 mod monitor;
 pub mod output_files;
+mod related_batches;
 mod resume;
 mod run;
 mod start;
 
-pub use cancel::Cancellation;
-pub use error::{LifecycleError, Step};
-pub use frontend::{Frontend, Level, Presenter};
-pub use handle::{BatchHandle, CurrentState};
+pub use cancel::CancelOutcome;
+pub use error::{LifecycleError, LifecycleStep};
+pub use frontend::{Frontend, MessageLevel, Presenter};
+pub use handle::{BatchHandle, LocalBatchState};
 pub use inputs::InputVersion;
-pub use monitor::Monitor;
-pub use resume::{ResumeOptions, Resumption, default_to_resume};
-pub use run::{Finished, OpenBatch, Run, RunMode};
+pub use monitor::BatchMonitor;
+pub use resume::{ResumeOptions, ResumeOutcome, default_batch_to_resume};
+pub use run::{BatchRun, FinishedRun, OpenBatch, RunMode};
 pub use start::{NewBatch, StartOptions};

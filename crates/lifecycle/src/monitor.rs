@@ -1,57 +1,57 @@
-//! Counts what happens in a run, and publishes its status for other processes.
+//! Tracks the progress of a run, and publishes its status for other processes.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use titan_engine::run::Ready;
-use titan_engine::tally::Tally;
-use titan_engine::tally::live::live;
-use titan_engine::tally::names::Names;
+use titan_engine::run::PreparedBatch;
+use titan_engine::tally::BatchTally;
+use titan_engine::tally::names::TaskNames;
+use titan_engine::tally::progress::batch_progress;
 use titan_manager::Manager;
-use titan_report::metrics::Metrics;
+use titan_report::metrics::MetricsFile;
 
-/// Time between two writes of the status.
+/// Interval between writes of the status file.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 
-pub struct Monitor {
-    pub tally: Tally,
-    pub names: Names,
-    /// `None` if no other process can find the batch.
-    directory: Option<PathBuf>,
-    metrics: Option<Metrics>,
-    next_status: Instant,
+pub struct BatchMonitor {
+    pub tally: BatchTally,
+    pub names: TaskNames,
+    /// The directory of the status file. `None` for an ephemeral batch, which other processes cannot find.
+    status_dir: Option<PathBuf>,
+    metrics: Option<MetricsFile>,
+    next_status_at: Instant,
 }
 
-impl Monitor {
-    pub(crate) fn new(ready: &Ready<'_>, is_stored: bool) -> Self {
-        let batch = ready.batch();
-        let metrics = batch.printing.metrics.as_ref().map(|file| {
-            let stored = ready.directory().stored();
-            Metrics::of(&stored, batch.folder.join(file)).going_on(&stored)
+impl BatchMonitor {
+    pub(crate) fn new(prepared: &PreparedBatch<'_>, is_stored: bool) -> Self {
+        let batch = prepared.batch();
+        let metrics = batch.output.metrics_path.as_ref().map(|path| {
+            let stored = prepared.directory().to_stored();
+            MetricsFile::new(&stored, batch.working_dir.join(path)).with_previous_progress(&stored)
         });
         Self {
-            tally: Tally::restored(batch, ready.hosts(), ready.past()),
-            names: Names::of(batch, ready.jobs()),
-            directory: is_stored.then(|| ready.directory().path().to_owned()),
+            tally: BatchTally::from_recovered(batch, prepared.host_names(), prepared.recovered()),
+            names: TaskNames::new(batch, prepared.jobs()),
+            status_dir: is_stored.then(|| prepared.directory().path().to_owned()),
             metrics,
-            next_status: Instant::now() + STATUS_INTERVAL,
+            next_status_at: Instant::now() + STATUS_INTERVAL,
         }
     }
 
-    /// Makes the next [`Self::tick`] write the status.
+    /// Forces the next [`Self::tick`] to write the status.
     pub fn expire_status(&mut self) {
-        self.next_status = Instant::now();
+        self.next_status_at = Instant::now();
     }
 
-    /// Writes the status if it is due. Then returns why the batch is blocked, if it is.
+    /// Writes the status if it is due. Returns the reason why the batch is blocked if the new status has one.
     pub fn tick(&mut self, manager: &Manager) -> Option<String> {
-        self.tally.observe(manager.controls());
-        let directory = self.directory.as_ref().filter(|_| Instant::now() >= self.next_status)?;
-        self.next_status = Instant::now() + STATUS_INTERVAL;
-        let status = live(&self.tally, manager, |task| self.names.label(task));
+        self.tally.apply_controls(manager.controls());
+        let status_dir = self.status_dir.as_ref().filter(|_| Instant::now() >= self.next_status_at)?;
+        self.next_status_at = Instant::now() + STATUS_INTERVAL;
+        let status = batch_progress(&self.tally, manager, |task| self.names.label(task));
         // If this fails, other processes read the previous status.
-        let _ = status.write(directory);
+        let _ = status.write(status_dir);
         self.metrics.iter_mut().for_each(|metrics| metrics.tick(&status));
-        status.blocked
+        status.blocked_reason
     }
 }

@@ -5,39 +5,39 @@ use std::fs::File;
 use titan_config::Error;
 use titan_config::cluster::slots::{Jobs, Slots};
 use titan_config::text::printable;
-use titan_manager::journal::Past;
+use titan_manager::journal::RecoveredState;
 use titan_proto::id::JobId;
-use titan_spec::batch::{Batch, Values};
+use titan_spec::batch::{Batch, JobValues};
 use titan_spec::hosts::{HostSelection, Reselection};
 use titan_store::dir::BatchDir;
-use titan_store::ended::{BatchState, EndMark};
-use titan_store::intake::Intake;
-use titan_store::owner::Owner;
-use titan_store::values::unread;
-use titan_store::{Store, Stored};
+use titan_store::end_marker::{BatchLifecycle, EndMarker};
+use titan_store::owner::BatchOwner;
+use titan_store::saved_pipe::SavedPipe;
+use titan_store::values::read_error;
+use titan_store::{BatchStore, StoredBatch};
 
 use crate::error::LifecycleError;
 use crate::handle::BatchHandle;
 use crate::inputs::{self, InputVersion};
 use crate::run::{OpenBatch, RunMode};
-use crate::{earlier, kernel};
+use crate::{kernel, related_batches};
 
 #[derive(Debug, Default)]
 pub struct ResumeOptions {
     pub retry_failed: bool,
-    /// The default is the old version, or the new one for a retry, which usually follows a fix.
+    /// Defaults to the old version. A retry defaults to the new version, because it usually follows a fix.
     pub inputs: Option<InputVersion>,
     /// The values that an interrupted pipe did not deliver.
     pub more_values: Option<File>,
-    /// Hosts that replace those of the batch.
+    /// Hosts to use instead of the batch's original hosts.
     pub hosts: Option<HostSelection>,
-    /// Slots on each of the batch's own hosts.
+    /// Overrides the number of slots on each of the batch's original hosts.
     pub jobs: Option<Jobs>,
 }
 
-pub enum Resumption {
+pub enum ResumeOutcome {
     /// There is nothing left to run or to deliver.
-    Finished(EndMark),
+    Finished(EndMarker),
     Open(Box<OpenBatch>),
 }
 
@@ -47,51 +47,54 @@ impl BatchHandle {
         &self,
         options: ResumeOptions,
         adjust: &dyn Fn(&mut Batch) -> Result<(), Error>,
-    ) -> Result<Resumption, LifecycleError> {
+    ) -> Result<ResumeOutcome, LifecycleError> {
         let Self { stored, frontend } = self;
-        if self.is_on_hosts() {
+        if self.is_detached() {
             return Err(LifecycleError::ResumeDetached(Box::new(stored.clone())));
         }
         let store = self.store();
-        let mut open =
-            OpenBatch::continued(self, store.open(stored, &|earlier| frontend.convert(earlier))?, RunMode::Resumed);
-        let OpenBatch { batch, directory, past, .. } = &mut open;
-        let counts = past.counts();
-        let has_work = |end: &EndMark| {
-            let can_retry = end.state != BatchState::Cancelled && counts.completed < counts.total;
+        let mut open_batch = OpenBatch::from_existing(
+            self,
+            store.open(stored, &|legacy| frontend.convert_legacy(legacy))?,
+            RunMode::Resumed,
+        );
+        let OpenBatch { batch, directory, recovered, .. } = &mut open_batch;
+        let counts = recovered.counts();
+        let has_remaining_work = |end_marker: &EndMarker| {
+            let can_retry = end_marker.state != BatchLifecycle::Cancelled && counts.completed < counts.total;
             (options.retry_failed && can_retry) || stored.has_unprinted_results()
         };
-        if let Some(end) = EndMark::read(&stored.path).filter(|end| !has_work(end)) {
-            return Ok(Resumption::Finished(end));
+        if let Some(end_marker) = EndMarker::read(&stored.path).filter(|end_marker| !has_remaining_work(end_marker)) {
+            return Ok(ResumeOutcome::Finished(end_marker));
         }
-        if options.more_values.is_some() && !Intake::is_part(directory.path()) {
-            return Err(LifecycleError::NoPipe(stored.id.clone()));
+        if options.more_values.is_some() && !SavedPipe::is_incomplete(directory.path()) {
+            return Err(LifecycleError::NoInterruptedPipe(stored.id.clone()));
         }
         adjust(batch)?;
-        // The command has run when the batch was cancelled.
-        batch.printing.on_finish.take_if(|_| stored.has_unprinted_results());
-        self.check_project(batch, "resume")?;
+        // A batch with unprinted results was cancelled, and its `--on-finish` command already ran then.
+        batch.output.on_finish.take_if(|_| stored.has_unprinted_results());
+        self.check_project_dirs(batch, "resume")?;
         match options.hosts {
             Some(hosts) => hosts.apply_to(batch),
             None => {
                 self.reselect_hosts(batch, options.jobs)?;
-                batch.add_hosts(&past.added_hosts);
+                batch.add_hosts(&recovered.added_hosts);
             }
         }
-        titan_report::check(&batch.printing, &batch.folder)?;
-        reopen_pipe(batch, directory, past, options.more_values)?;
+        titan_report::check_output_paths(&batch.output, &batch.working_dir)?;
+        reopen_pipe(batch, directory, recovered, options.more_values)?;
         kernel::check_resumed(batch, directory.path())?;
         let default_version = if options.retry_failed { InputVersion::New } else { InputVersion::Old };
-        inputs::choose(batch, directory, past, options.inputs.unwrap_or(default_version), &**frontend)?;
-        earlier::warn(batch, &store, Some(&stored.id), &**frontend);
-        open.options.reuse = earlier::reuse(batch, &store, &**frontend).resumed();
-        open.options.retries_failed = options.retry_failed && !open.past.is_cancel_requested;
-        Ok(Resumption::Open(Box::new(open)))
+        inputs::select_version(batch, directory, recovered, options.inputs.unwrap_or(default_version), &**frontend)?;
+        related_batches::warn_about_conflicts(batch, &store, Some(&stored.id), &**frontend);
+        open_batch.options.reuse = related_batches::reusable_results(batch, &store, &**frontend).resumed();
+        open_batch.options.retries_failed = options.retry_failed && !open_batch.recovered.is_cancel_requested;
+        Ok(ResumeOutcome::Open(Box::new(open_batch)))
     }
 
-    /// Rereads the cluster file, because a host may be what failed.
+    /// Rereads the cluster file, because the user may have edited it to fix a failing host.
     fn reselect_hosts(&self, batch: &mut Batch, jobs: Option<Jobs>) -> Result<(), LifecycleError> {
-        match HostSelection::repeat(batch, jobs)? {
+        match HostSelection::reselect(batch, jobs)? {
             Reselection::Selected(hosts) => {
                 hosts.apply_to(batch);
                 return Ok(());
@@ -101,33 +104,43 @@ impl BatchHandle {
                 self.frontend
                     .notice(batch, &format!("{file} no longer exists: resuming the batch with its previous hosts"));
             }
-            Reselection::Fixed => {}
+            Reselection::NotApplicable => {}
         }
         batch.cluster.hosts.iter_mut().for_each(|host| host.slots = jobs.map_or(host.slots, Slots::Jobs));
         Ok(())
     }
 }
 
-/// Returns the newest batch that is idle and unfinished. A retry prefers the newest idle batch if that has failed.
-pub fn default_to_resume(store: &Store, retries_failed: bool) -> Option<Stored> {
-    let is_idle = |batch: &Stored| matches!(Owner::of(&batch.path), Owner::Nobody);
-    let has_failed = |batch: &Stored| {
-        let end = EndMark::read(&batch.path);
-        end.is_some_and(|end| end.state == BatchState::Failed && end.verdict.failed + end.verdict.cancelled > 0)
+/// Returns the newest batch that is idle and unfinished.
+///
+/// With `retry_failed`, returns the newest idle batch instead if that batch has failed.
+pub fn default_batch_to_resume(store: &BatchStore, retry_failed: bool) -> Option<StoredBatch> {
+    let is_idle = |batch: &StoredBatch| matches!(BatchOwner::detect(&batch.path), BatchOwner::Unowned);
+    let has_failed = |batch: &StoredBatch| {
+        let end_marker = EndMarker::read(&batch.path);
+        end_marker.is_some_and(|end_marker| {
+            end_marker.state == BatchLifecycle::Failed
+                && end_marker.completion.failed + end_marker.completion.cancelled > 0
+        })
     };
-    let mut idle = store.list().into_iter().filter(is_idle).peekable();
-    let failed = idle.next_if(|newest| retries_failed && has_failed(newest));
-    failed.or_else(|| idle.find(|batch| EndMark::read(&batch.path).is_none()))
+    let mut idle_batches = store.list().into_iter().filter(is_idle).peekable();
+    let failed_batch = idle_batches.next_if(|newest| retry_failed && has_failed(newest));
+    failed_batch.or_else(|| idle_batches.find(|batch| EndMarker::read(&batch.path).is_none()))
 }
 
-/// Reopens the saved input of a pipe, unless the log has all of its values.
-fn reopen_pipe(batch: &Batch, directory: &BatchDir, past: &Past, more: Option<File>) -> Result<(), Error> {
-    let lists = batch.jobs.iter().zip(0..).find_map(|(job, number)| match &job.values {
-        Values::Lists(lists) => Some((lists, JobId(number))),
+/// Reopens the saved input of a pipe, unless the journal already contains all of its values.
+fn reopen_pipe(
+    batch: &Batch,
+    directory: &BatchDir,
+    recovered: &RecoveredState,
+    more_values: Option<File>,
+) -> Result<(), Error> {
+    let lists = batch.jobs.iter().zip(0..).find_map(|(job, index)| match &job.values {
+        JobValues::Lists(lists) => Some((lists, JobId(index))),
         _ => None,
     });
     let Some((lists, job)) = lists else { return Ok(()) };
-    let is_closed = past.is_closed(job) && !Intake::is_part(directory.path());
-    let Some(name) = lists.pipe().filter(|_| !is_closed) else { return Ok(()) };
-    directory.reopen_pipe(lists, more).map_err(|error| unread(name, &error))
+    let is_closed = recovered.is_closed(job) && !SavedPipe::is_incomplete(directory.path());
+    let Some(name) = lists.pipe_name().filter(|_| !is_closed) else { return Ok(()) };
+    directory.reopen_pipe(lists, more_values).map_err(|error| read_error(name, &error))
 }

@@ -3,37 +3,37 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use titan_control::client::Client;
-use titan_engine::driver::{Disposition, Ended};
+use titan_control::client::BatchClient;
+use titan_engine::driver::{BatchDisposition, RunReport};
 use titan_engine::on_finish;
 use titan_engine::outcome::{self, BatchOutcome};
-use titan_engine::run::{Options, Ready};
-use titan_engine::summary::{Delivered, Summary};
-use titan_engine::tally::HostState;
+use titan_engine::run::{EngineOptions, PreparedBatch};
+use titan_engine::summary::{DeliverySummary, RunSummary};
+use titan_engine::tally::HostStatus;
 use titan_engine::tally::files::FileSummary;
-use titan_manager::journal::Past;
-use titan_project::reuse::Reuse;
+use titan_manager::journal::RecoveredState;
+use titan_project::reuse::ReuseCache;
 use titan_spec::batch::Batch;
-use titan_store::detached::Detached;
-use titan_store::dir::{BatchDir, Opened};
-use titan_store::ending::{Ending, Endings};
+use titan_store::detached::DetachRecord;
+use titan_store::dir::{BatchDir, OpenedBatch};
+use titan_store::shutdown::{ShutdownReason, ShutdownReceiver};
 
-use crate::error::{LifecycleError, Step};
-use crate::frontend::{Level, Presenter};
+use crate::error::{LifecycleError, LifecycleStep};
+use crate::frontend::{MessageLevel, Presenter};
 use crate::handle::BatchHandle;
-use crate::logs::{LogMode, Logs};
-use crate::monitor::Monitor;
+use crate::logs::{LogMode, TaskLogs};
+use crate::monitor::BatchMonitor;
 
-/// The relation of this process to the batch that it has opened.
+/// How this process runs the batch that it has opened.
 #[derive(Debug)]
 pub enum RunMode {
     New,
-    /// The batch is new, has no log, and ends with this process.
+    /// The batch is new, has no journal, and ends when this process exits.
     Ephemeral,
-    /// An earlier process has started the batch.
+    /// An earlier process started the batch.
     Resumed,
-    /// These hosts own the batch, and this process delivers its results.
-    Download(Box<Detached>),
+    /// The batch is detached, and this process downloads its results.
+    Download(Box<DetachRecord>),
 }
 
 /// A batch whose directory this process has locked.
@@ -41,69 +41,69 @@ pub struct OpenBatch {
     pub handle: BatchHandle,
     pub batch: Batch,
     pub directory: BatchDir,
-    /// The state in the log.
-    pub past: Past,
+    /// The state recovered from the journal.
+    pub recovered: RecoveredState,
     pub mode: RunMode,
     pub(crate) log_mode: LogMode,
-    pub(crate) options: Options,
+    pub(crate) options: EngineOptions,
 }
 
-/// A batch whose tasks are restored, and that has not contacted a host yet.
-pub struct Run<'a> {
+/// A batch that is ready to run: its tasks are restored, but no host has been contacted yet.
+pub struct BatchRun<'a> {
     pub handle: &'a BatchHandle,
     pub mode: &'a RunMode,
-    pub ready: Ready<'a>,
-    pub retries_failed: bool,
+    pub prepared: PreparedBatch<'a>,
+    pub retry_failed: bool,
     log_mode: LogMode,
-    reuse: Reuse,
+    reuse: ReuseCache,
 }
 
-/// The result of a run. After a local write error, there is a [`LifecycleError`] instead.
+/// The result of a run. A run that hits a local write error returns a [`LifecycleError`] instead.
 #[derive(Debug)]
-pub struct Finished {
+pub struct FinishedRun {
     pub outcome: BatchOutcome,
-    pub ended: Ended,
+    pub run_report: RunReport,
 }
 
 impl OpenBatch {
-    /// Takes over a batch that an earlier process has started.
-    pub(crate) fn continued(handle: &BatchHandle, opened: Opened, mode: RunMode) -> Self {
+    /// Wraps a batch that an earlier process started.
+    pub(crate) fn from_existing(handle: &BatchHandle, opened: OpenedBatch, mode: RunMode) -> Self {
         Self {
             handle: handle.clone(),
             batch: opened.specification.batch,
             directory: opened.directory,
-            past: opened.past,
+            recovered: opened.recovered,
             mode,
             log_mode: LogMode::Resume,
-            options: Options::default(),
+            options: EngineOptions::default(),
         }
     }
 
-    /// Restores the tasks. This consumes the state, so it works only once.
-    pub fn prepare(&mut self) -> Result<Run<'_>, LifecycleError> {
-        let past = std::mem::take(&mut self.past);
+    /// Restores the tasks. This consumes the recovered state, so it must be called only once.
+    pub fn prepare(&mut self) -> Result<BatchRun<'_>, LifecycleError> {
+        let recovered = std::mem::take(&mut self.recovered);
         let mut options = std::mem::take(&mut self.options);
-        if !self.batch.printing.verbosity.is_quiet() {
+        if !self.batch.output.verbosity.is_quiet() {
             let frontend = Arc::clone(&self.handle.frontend);
-            options.warn = Arc::new(move |message| frontend.warn(message));
+            options.on_warning = Arc::new(move |message| frontend.warn(message));
         }
         let reuse = options.reuse.clone();
-        let retries_failed = options.retries_failed;
-        let ready = match self.mode {
-            RunMode::Download(_) => Ready::for_download(&self.batch, &self.directory, past)?,
-            _ => Ready::new(&self.batch, &self.directory, past, options)?,
+        let retry_failed = options.retries_failed;
+        let prepared = match self.mode {
+            RunMode::Download(_) => PreparedBatch::for_download(&self.batch, &self.directory, recovered)?,
+            _ => PreparedBatch::new(&self.batch, &self.directory, recovered, options)?,
         };
-        Ok(Run { handle: &self.handle, mode: &self.mode, ready, retries_failed, log_mode: self.log_mode, reuse })
+        Ok(BatchRun { handle: &self.handle, mode: &self.mode, prepared, retry_failed, log_mode: self.log_mode, reuse })
     }
 }
 
-impl Run<'_> {
+impl BatchRun<'_> {
     /// Returns a monitor for the run's presenter.
-    pub fn monitor(&self) -> Monitor {
-        let mut monitor = Monitor::new(&self.ready, !matches!(self.mode, RunMode::Ephemeral));
+    pub fn monitor(&self) -> BatchMonitor {
+        let mut monitor = BatchMonitor::new(&self.prepared, !matches!(self.mode, RunMode::Ephemeral));
         if let RunMode::Download(_) = self.mode {
-            // The leader reports those that are not.
-            monitor.tally.hosts.iter_mut().for_each(|host| host.state = HostState::Healthy);
+            // Assume that hosts are healthy until the leader reports otherwise.
+            monitor.tally.hosts.iter_mut().for_each(|host| host.state = HostStatus::Healthy);
         }
         monitor
     }
@@ -112,151 +112,157 @@ impl Run<'_> {
     pub async fn execute(
         self,
         presenter: &mut dyn Presenter,
-        mut endings: Endings,
-    ) -> Result<Finished, LifecycleError> {
-        self.install_venv(presenter, &mut endings).await?;
-        let Self { handle, mode, ready, log_mode, reuse, .. } = self;
-        let concluding = Concluding {
+        mut shutdown: ShutdownReceiver,
+    ) -> Result<FinishedRun, LifecycleError> {
+        self.install_venv(presenter, &mut shutdown).await?;
+        let Self { handle, mode, prepared, log_mode, reuse, .. } = self;
+        let finalizer = RunFinalizer {
             handle,
             mode,
-            batch: ready.batch(),
-            directory: ready.directory(),
-            is_first_run: ready.is_new(),
+            batch: prepared.batch(),
+            directory: prepared.directory(),
+            is_first_run: prepared.is_new(),
             reuse,
         };
-        let had_kept_files = ready.past().has_kept_files;
-        let logs = Logs::open(&ready, log_mode).map_err(titan_config::Error::from)?;
-        let reporter = logs.around(presenter.reporter()?);
-        let mut ended = match mode {
-            RunMode::Download(detached) => {
-                let client = Client::new(&handle.stored);
-                client.download(detached, ready, presenter.observer(), reporter, &mut endings).await?
+        let had_retained_files = prepared.recovered().has_retained_files;
+        let logs = TaskLogs::open(&prepared, log_mode).map_err(titan_config::Error::from)?;
+        let reporter = logs.wrap(presenter.take_reporter()?);
+        let mut run_report = match mode {
+            RunMode::Download(detach_record) => {
+                let client = BatchClient::new(&handle.stored);
+                client.download(detach_record, prepared, presenter.observer(), reporter, &mut shutdown).await?
             }
-            _ => ready.run(presenter.observer(), reporter, &mut endings).await?,
+            _ => prepared.run(presenter.observer(), reporter, &mut shutdown).await?,
         };
-        drop(endings);
+        drop(shutdown);
         presenter.clear();
-        ended.has_kept_files |= had_kept_files;
+        run_report.has_retained_files |= had_retained_files;
         if presenter.has_panicked() {
-            // Other errors are consequences of the bug.
-            ended.ending = Some(Ending::Bug);
-            ended.write_error = None;
+            // Report the panic alone, since any other errors are probably caused by it.
+            run_report.shutdown_reason = Some(ShutdownReason::Bug);
+            run_report.write_error = None;
         }
-        concluding.conclude(ended, presenter).await
+        finalizer.finalize(run_report, presenter).await
     }
 
     /// Installs the Python environment, if the batch has one. A new batch is discarded if that fails.
     pub(crate) async fn install_venv(
         &self,
         presenter: &dyn Presenter,
-        endings: &mut Endings,
+        shutdown: &mut ShutdownReceiver,
     ) -> Result<(), LifecycleError> {
         if let RunMode::Download(_) = self.mode {
             return Ok(());
         }
-        let inform = |message: &str| presenter.show(Level::Info, message);
-        let warn = |message: &str| presenter.show(Level::Warning, message);
-        let installed = tokio::select! {
+        let on_info = |message: &str| presenter.show(MessageLevel::Info, message);
+        let on_warning = |message: &str| presenter.show(MessageLevel::Warning, message);
+        let result = tokio::select! {
             biased;
-            installed = self.ready.install_venv(&inform, &warn) => installed.map_err(LifecycleError::from),
-            ending = endings.next() => Err(self.handle.interrupted(Step::InstallVenv, ending)),
+            result = self.prepared.install_venv(&on_info, &on_warning) => result.map_err(LifecycleError::from),
+            reason = shutdown.next() => Err(self.handle.interrupted_error(LifecycleStep::InstallVenv, reason)),
         };
-        if installed.is_err() && matches!(self.mode, RunMode::New) {
-            self.ready.directory().discard();
+        if result.is_err() && matches!(self.mode, RunMode::New) {
+            self.prepared.directory().discard();
         }
-        installed
+        result
     }
 }
 
-/// What is needed after the driver has exited.
-struct Concluding<'a> {
+/// Records and publishes the outcome of a run after the driver has exited.
+struct RunFinalizer<'a> {
     handle: &'a BatchHandle,
     mode: &'a RunMode,
     batch: &'a Batch,
     directory: &'a BatchDir,
     is_first_run: bool,
-    reuse: Reuse,
+    reuse: ReuseCache,
 }
 
-impl Concluding<'_> {
-    async fn conclude(self, mut ended: Ended, presenter: &dyn Presenter) -> Result<Finished, LifecycleError> {
-        if let RunMode::Download(detached) = self.mode {
-            self.check_download(detached, &mut ended)?;
+impl RunFinalizer<'_> {
+    async fn finalize(
+        self,
+        mut run_report: RunReport,
+        presenter: &dyn Presenter,
+    ) -> Result<FinishedRun, LifecycleError> {
+        if let RunMode::Download(detach_record) = self.mode {
+            self.check_download(detach_record, &mut run_report)?;
         }
-        let outcome = BatchOutcome::of(&ended);
+        let outcome = BatchOutcome::from_report(&run_report);
         if outcome == BatchOutcome::Detached {
-            return Ok(Finished { outcome, ended });
+            return Ok(FinishedRun { outcome, run_report });
         }
-        let report = std::mem::take(&mut ended.report);
-        let files = FileSummary::at_end(self.directory, self.batch, ended.has_kept_files, report).await;
-        let never_started = self.is_first_run && presenter.tally().present().all(|host| host.is_hopeless);
-        let conclusion = outcome::conclusion(&ended, never_started);
-        if let Some(conclusion) = conclusion.filter(|_| !matches!(self.mode, RunMode::Ephemeral)) {
-            self.directory.conclude(conclusion).map_err(LifecycleError::Write)?;
+        let output_report = std::mem::take(&mut run_report.output_report);
+        let files =
+            FileSummary::after_run(self.directory, self.batch, run_report.has_retained_files, output_report).await;
+        let never_started = self.is_first_run && presenter.tally().current_hosts().all(|host| host.has_permanent_error);
+        let batch_exit = outcome::exit_record(&run_report, never_started);
+        if let Some(batch_exit) = batch_exit.filter(|_| !matches!(self.mode, RunMode::Ephemeral)) {
+            self.directory.record_exit(batch_exit).map_err(LifecycleError::Write)?;
         }
-        let has_outputs = ended.ending.is_none() && ended.write_error.is_none();
-        let summary = Summary {
-            batch: self.directory.id().as_str(),
+        let has_outputs = run_report.shutdown_reason.is_none() && run_report.write_error.is_none();
+        let summary = RunSummary {
+            batch_id: self.directory.id().as_str(),
             name: &self.batch.name,
             outcome,
-            verdict: ended.verdict,
+            completion: run_report.completion,
             tally: presenter.tally(),
             ended_at: Instant::now(),
-            delivered: Some(Delivered {
-                reused: self.reuse.count(),
-                kernel_report: ended.written.as_deref().and_then(<[_]>::first),
-                outputs: ended.files.as_deref().ok().filter(|_| has_outputs).unwrap_or_default(),
+            delivery: Some(DeliverySummary {
+                reused_tasks: self.reuse.reused_count(),
+                kernel_report: run_report.sink_reports.as_deref().and_then(<[_]>::first),
+                outputs: run_report.output_files.as_deref().ok().filter(|_| has_outputs).unwrap_or_default(),
                 files: &files,
             }),
         };
-        presenter.finished(&summary, &ended, conclusion.is_some_and(|conclusion| conclusion.is_final));
-        let printed = self.publish(&summary, &ended, presenter).await;
-        if let RunMode::Download(detached) = self.mode {
-            self.handle.release(detached).await;
+        presenter.show_outcome(&summary, &run_report, batch_exit.is_some_and(|batch_exit| batch_exit.is_final));
+        let publish_result = self.publish_summary(&summary, &run_report, presenter).await;
+        if let RunMode::Download(detach_record) = self.mode {
+            self.handle.release(detach_record).await;
         }
-        let result =
-            printed.and_then(|()| ended.take_local_error().map_or(Ok(()), |error| Err(LifecycleError::Write(error))));
+        let result = publish_result
+            .and_then(|()| run_report.take_local_error().map_or(Ok(()), |error| Err(LifecycleError::Write(error))));
         let exit_code = result.as_ref().map_or_else(LifecycleError::exit_code, |()| outcome.exit_code());
-        let reported = titan_report::at_end(self.batch, self.directory, exit_code);
+        let report_result = titan_report::write_final_reports(self.batch, self.directory, exit_code);
         result?;
-        reported?;
-        Ok(Finished { outcome, ended })
+        report_result?;
+        Ok(FinishedRun { outcome, run_report })
     }
 
-    /// Leaves the batch on its hosts unless the download has delivered everything.
-    fn check_download(&self, detached: &Detached, ended: &mut Ended) -> Result<(), LifecycleError> {
+    /// Checks how a download ended. The batch stays on its hosts unless all results were delivered.
+    fn check_download(&self, detach_record: &DetachRecord, run_report: &mut RunReport) -> Result<(), LifecycleError> {
         let batch = Box::new(self.handle.stored.clone());
-        if ended.disposition == Disposition::Lost {
-            detached.release(self.directory.path(), &[]);
-            return Err(LifecycleError::Lost { batch, is_adopted: detached.adopted.is_some() });
+        if run_report.disposition == BatchDisposition::Lost {
+            detach_record.release(self.directory.path(), &[]);
+            return Err(LifecycleError::BatchLost { batch, is_adopted: detach_record.adopted_id.is_some() });
         }
-        if let Some(source) = ended.take_local_error() {
+        if let Some(source) = run_report.take_local_error() {
             return Err(LifecycleError::Download { batch, source });
         }
-        if ended.ending.is_some() {
-            ended.disposition = Disposition::Detached;
+        if run_report.shutdown_reason.is_some() {
+            run_report.disposition = BatchDisposition::Detached;
         }
         Ok(())
     }
 
     /// Passes the summary to `--on-finish`, and prints it for `--json`.
-    async fn publish(
+    async fn publish_summary(
         &self,
-        summary: &Summary<'_>,
-        ended: &Ended,
+        summary: &RunSummary<'_>,
+        run_report: &RunReport,
         presenter: &dyn Presenter,
     ) -> Result<(), LifecycleError> {
-        let printing = &self.batch.printing;
-        // The leader of a detached batch has run the command, and an interrupted batch has not finished.
-        let is_due = !matches!(self.mode, RunMode::Download(_)) && ended.ending.is_none();
-        if let Some(command) = printing.on_finish.as_ref().filter(|_| is_due)
-            && let Err(error) = on_finish::run(command, &self.batch.folder, &summary.json()).await
+        let output = &self.batch.output;
+        // For a detached batch, the leader has already run the `--on-finish` command. An interrupted batch has not
+        // finished yet.
+        let should_run_hook = !matches!(self.mode, RunMode::Download(_)) && run_report.shutdown_reason.is_none();
+        if let Some(command) = output.on_finish.as_ref().filter(|_| should_run_hook)
+            && let Err(error) = on_finish::run(command, &self.batch.working_dir, &summary.to_json()).await
         {
-            presenter.show(Level::Serious, &format!("warning: {error}"));
+            presenter.show(MessageLevel::Critical, &format!("warning: {error}"));
             presenter.clear();
         }
-        if printing.json && summary.outcome != BatchOutcome::BrokenPipe && !ended.is_output_torn {
-            self.handle.frontend.print(&summary.json()).map_err(LifecycleError::Stdout)?;
+        if output.json && summary.outcome != BatchOutcome::BrokenPipe && !run_report.is_output_partial {
+            self.handle.frontend.print(&summary.to_json()).map_err(LifecycleError::Stdout)?;
         }
         Ok(())
     }

@@ -4,32 +4,32 @@ use std::hash::{BuildHasher, RandomState};
 use std::path::Path;
 use std::sync::Arc;
 
-use titan_engine::run::Options;
-use titan_manager::journal::Past;
+use titan_engine::run::EngineOptions;
+use titan_manager::journal::RecoveredState;
 use titan_spec::batch::Batch;
-use titan_store::specification::{Heading, Specification};
-use titan_store::{Store, now_ms};
+use titan_store::specification::{BatchHeader, BatchSpecification};
+use titan_store::{BatchStore, now_ms};
 
 use crate::error::LifecycleError;
 use crate::frontend::Frontend;
 use crate::handle::BatchHandle;
 use crate::logs::LogMode;
 use crate::run::{OpenBatch, RunMode};
-use crate::{earlier, inputs};
+use crate::{inputs, related_batches};
 
 #[derive(Default)]
 pub struct StartOptions<'a> {
     pub batch_dir: Option<&'a Path>,
-    /// The command or program that lists of batches show.
-    pub shown: String,
-    /// Whether to mention the results of an earlier batch that `--reuse` would keep.
-    pub suggests_reuse: bool,
-    /// Whether `--results` and `--joblog` continue those of another batch.
-    pub appends_to_logs: bool,
-    pub engine: Options,
+    /// The command line or program name that is shown in batch listings.
+    pub command_line: String,
+    /// Whether to suggest `--reuse` if an earlier batch has reusable results.
+    pub suggest_reuse: bool,
+    /// Whether `--results` and `--joblog` append to the logs of another batch.
+    pub append_to_logs: bool,
+    pub engine_options: EngineOptions,
 }
 
-/// A batch that has a directory, to which the caller may still add its input.
+/// A newly created batch. Its inputs are not snapshotted yet, so the caller may still add to them.
 pub struct NewBatch(pub OpenBatch);
 
 impl NewBatch {
@@ -38,40 +38,40 @@ impl NewBatch {
         options: StartOptions<'_>,
         frontend: Arc<dyn Frontend>,
     ) -> Result<Self, LifecycleError> {
-        let store = Store::find(options.batch_dir)?;
-        earlier::warn(&batch, &store, None, &*frontend);
-        let reuse = earlier::reuse(&batch, &store, &*frontend);
-        if options.suggests_reuse {
-            earlier::suggest_reuse(&batch, &store, &*frontend);
+        let store = BatchStore::locate(options.batch_dir)?;
+        related_batches::warn_about_conflicts(&batch, &store, None, &*frontend);
+        let reuse = related_batches::reusable_results(&batch, &store, &*frontend);
+        if options.suggest_reuse {
+            related_batches::suggest_reuse(&batch, &store, &*frontend);
         }
-        let heading = Heading {
+        let header = BatchHeader {
             name: batch.name.clone(),
-            shown: options.shown,
+            command_line: options.command_line,
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            began_ms: now_ms(),
+            started_at_ms: now_ms(),
         };
-        let secret = RandomState::new().hash_one(heading.began_ms);
-        let specification = Specification { heading, secret, batch };
+        let secret = RandomState::new().hash_one(header.started_at_ms);
+        let specification = BatchSpecification { header, secret, batch };
         let limits = specification.batch.cluster.state;
-        // Parts of kernel runs are useless without the program that has requested them.
-        let (mode, directory) = match options.engine.asking {
+        // A batch of kernel parts is not persisted: its results are useless without the program that requested them.
+        let (mode, directory) = match options.engine_options.part_receiver {
             Some(_) => (RunMode::Ephemeral, store.create_ephemeral(secret, limits)?),
             None => (RunMode::New, store.create(&specification, limits)?),
         };
         Ok(Self(OpenBatch {
-            handle: BatchHandle::new(directory.stored(), frontend),
+            handle: BatchHandle::new(directory.to_stored(), frontend),
             batch: specification.batch,
             directory,
-            past: Past::default(),
+            recovered: RecoveredState::default(),
             mode,
-            log_mode: if options.appends_to_logs { LogMode::Append } else { LogMode::Replace },
-            options: Options { reuse, ..options.engine },
+            log_mode: if options.append_to_logs { LogMode::Append } else { LogMode::Replace },
+            options: EngineOptions { reuse, ..options.engine_options },
         }))
     }
 
-    /// Takes the snapshot of the inputs. Once this returns, edits of the project no longer affect the batch.
+    /// Snapshots the inputs. Once this returns, edits to the project no longer affect the batch.
     pub fn open(self) -> Result<OpenBatch, LifecycleError> {
-        inputs::take_first(&self.0.batch, &self.0.directory, &*self.0.handle.frontend)?;
+        inputs::take_initial_snapshot(&self.0.batch, &self.0.directory, &*self.0.handle.frontend)?;
         Ok(self.0)
     }
 }

@@ -1,5 +1,6 @@
-//! Holds tasks back while too much output waits to be printed. This is not logged: the next manager's sinks derive it from
-//! the results that they still have to print.
+//! Delays tasks while too much output is waiting to be printed.
+//!
+//! Backpressure is not journaled: the next manager's sinks derive it from the results that they still have to print.
 
 use serde::{Deserialize, Serialize};
 use titan_proto::id::TaskId;
@@ -10,17 +11,17 @@ pub enum Backpressure {
     /// Any task may start.
     #[default]
     Off,
-    /// The later tasks of this task's job wait, because its output waits for an earlier one.
+    /// Later tasks of the same job must wait, because the job's output is buffered behind an earlier task.
     After(TaskId),
-    /// All tasks wait for the reader.
+    /// All tasks must wait until the reader of Titan's output catches up.
     All,
 }
 
 impl Backpressure {
-    pub(crate) fn holds(self, task: TaskId) -> bool {
+    pub(crate) fn blocks(self, task: TaskId) -> bool {
         match self {
             Self::Off => false,
-            Self::After(last) => task.job == last.job && task.index > last.index,
+            Self::After(last_allowed) => task.job == last_allowed.job && task.index > last_allowed.index,
             Self::All => true,
         }
     }

@@ -5,47 +5,48 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use titan_proto::id::Epoch;
 
-use crate::policy::PolicyKind;
+use crate::policy::PlacementPolicy;
 use crate::worker::Worker;
 
-/// Settings that a manager gets once, before its first event.
+/// Settings that are fixed when a manager is created.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Config {
+pub struct ManagerConfig {
     /// Epoch of this manager.
     pub epoch: Epoch,
-    /// Policy that picks workers.
-    pub policy: PolicyKind,
-    /// Time between two [`crate::Event::Tick`]s.
-    pub tick: Duration,
-    /// Silence after which a worker is UNHEALTHY.
+    /// Policy that chooses the worker for a task.
+    pub policy: PlacementPolicy,
+    /// Interval between two [`crate::ManagerEvent::Tick`]s.
+    pub tick_interval: Duration,
+    /// Time without contact after which a worker is UNHEALTHY.
     pub unhealthy_after: Duration,
-    /// Silence after which a worker's session is lost; zero: the session is lost as soon as its channel is.
+    /// Time without contact after which a worker's session is lost. If zero, the session ends with its connection.
     pub lease: Duration,
-    /// Longest time between two heartbeats.
-    pub heartbeat: Duration,
-    /// Number of lost attempts that fails a task.
+    /// Maximum interval between two heartbeats.
+    pub heartbeat_interval: Duration,
+    /// Number of lost attempts after which a task fails.
     pub crash_limit: u32,
     /// Number of workers that must be HEALTHY before the first task starts.
     pub min_workers: u32,
-    /// Longest time that the batch waits for a host that is away, from the host's last sign of life.
-    pub wait_for_hosts: Duration,
-    /// True if the batch also waits for hosts that aren't there at the beginning.
-    pub waits_at_start: bool,
-    /// Time for which a host with repeated faults of its own gets no tasks, the first time; zero: it goes on getting tasks.
-    pub quarantine: Duration,
-    /// True if stragglers at the tail get a second attempt. Only tasks that may run twice at once do.
+    /// Maximum time to wait for a disconnected host, measured from the last contact.
+    pub host_wait_timeout: Duration,
+    /// Whether the batch also waits for hosts that are unreachable when it starts.
+    pub waits_for_initial_hosts: bool,
+    /// Duration of a host's first quarantine. Zero disables quarantines.
+    pub quarantine_duration: Duration,
+    /// Whether stragglers at the end of a job get a speculative second attempt. Applies only to tasks whose attempts
+    /// may overlap.
     pub speculates: bool,
-    /// True if another manager has the workers, and this one follows it.
-    pub follows: bool,
-    /// Time for which an earlier manager may still speak to agents after this one has begun.
-    pub late_span: Duration,
-    /// Rule for ending the batch early.
-    pub halt: Option<Halt>,
-    /// Shortest time between two starts.
+    /// Whether this manager only replays the records of a leader, which owns the workers.
+    pub is_follower: bool,
+    /// Time for which the previous leader may still be in contact with agents after this manager has started.
+    pub leader_overlap: Duration,
+    /// Policy for stopping the batch early.
+    pub halt: Option<HaltPolicy>,
+    /// Minimum interval between two task starts.
     pub start_delay: Duration,
-    /// Highest load of a worker that gets new tasks. A worker above it gets none until its load is back below.
+    /// A worker gets no new tasks while its load average exceeds this limit.
     pub max_load: Option<LoadLimit>,
-    /// Least free memory of a worker that gets new tasks, in bytes. A worker with less gets none until it has as much again.
+    /// A worker gets no new tasks while it has less free memory than this.
     pub min_free_memory_bytes: Option<u64>,
 }
 
@@ -54,49 +55,51 @@ pub struct Config {
 pub enum LoadLimit {
     /// Load average × 100.
     Absolute(u32),
-    /// Load average in percent of the cores.
+    /// Load average as a percentage of the number of cores.
     PercentOfCores(u32),
 }
 
-/// Rule for ending a batch before all of its tasks have ended.
+/// Policy for stopping a batch before all of its tasks have finished (`--halt`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Halt {
-    /// True if running tasks are stopped too; otherwise they go on, and only no more start.
-    pub now: bool,
-    /// Condition for the halt.
-    pub why: HaltWhy,
+pub struct HaltPolicy {
+    /// Whether running tasks are stopped. Otherwise they run to completion, and no new tasks start.
+    #[serde(rename = "now")]
+    pub is_immediate: bool,
+    /// Condition that triggers the halt.
+    #[serde(rename = "why")]
+    pub condition: HaltCondition,
 }
 
-/// Condition for a [`Halt`].
+/// Threshold that triggers a [`HaltPolicy`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum HaltWhy {
+pub enum HaltCondition {
     /// Number of FAILED tasks.
     Failed(u64),
-    /// Percentage of FAILED tasks among those that have ended. Counts only when at least three have ended.
+    /// Percentage of finished tasks that are FAILED. Applies once at least three tasks have finished.
     FailedPercent(u32),
     /// Number of COMPLETED tasks.
     Completed(u64),
-    /// Number of ended tasks.
+    /// Number of tasks that are COMPLETED or FAILED.
     Ended(u64),
 }
 
-impl Default for Config {
+impl Default for ManagerConfig {
     fn default() -> Self {
         Self {
             epoch: Epoch(1),
-            policy: PolicyKind::LeastLoaded,
-            tick: Duration::from_secs(5),
+            policy: PlacementPolicy::LeastLoaded,
+            tick_interval: Duration::from_secs(5),
             unhealthy_after: Duration::from_secs(30),
             lease: Duration::from_secs(600),
-            heartbeat: Duration::from_secs(10),
+            heartbeat_interval: Duration::from_secs(10),
             crash_limit: 5,
             min_workers: 1,
-            wait_for_hosts: Duration::from_secs(600),
-            waits_at_start: false,
-            quarantine: Duration::from_secs(300),
+            host_wait_timeout: Duration::from_secs(600),
+            waits_for_initial_hosts: false,
+            quarantine_duration: Duration::from_secs(300),
             speculates: true,
-            follows: false,
-            late_span: Duration::ZERO,
+            is_follower: false,
+            leader_overlap: Duration::ZERO,
             halt: None,
             start_delay: Duration::ZERO,
             max_load: None,
@@ -105,26 +108,29 @@ impl Default for Config {
     }
 }
 
-impl Config {
-    /// Returns true if the load and free memory of a worker must be checked at each start.
-    pub(crate) fn has_gate(&self) -> bool {
+impl ManagerConfig {
+    /// Returns true if a worker's load or free memory must be checked before each task starts.
+    pub(crate) fn has_load_limits(&self) -> bool {
         self.max_load.is_some() || self.min_free_memory_bytes.is_some()
     }
 
-    /// Returns true if a worker's machine is too busy for new tasks, or if there is a limit and it hasn't reported its load yet.
+    /// Returns true if a worker is too busy for new tasks. If a limit is set, a worker that has not reported its load
+    /// yet counts as too busy.
     pub(crate) fn throttles(&self, worker: &Worker) -> bool {
-        let Some(load) = worker.load else { return self.has_gate() };
-        let most_load = self.max_load.map(|limit| match limit {
+        let Some(load) = worker.load else { return self.has_load_limits() };
+        let max_load_hundredths = self.max_load.map(|limit| match limit {
             LoadLimit::Absolute(hundredths) => u64::from(hundredths),
             LoadLimit::PercentOfCores(percent) => u64::from(percent) * u64::from(worker.capacity.cores.max(1)),
         });
-        let is_short = self.min_free_memory_bytes.is_some_and(|least| load.free_memory_bytes < least);
-        is_short || most_load.is_some_and(|most| u64::from(load.load_hundredths) > most)
+        let is_low_on_memory = self.min_free_memory_bytes.is_some_and(|min_bytes| load.free_memory_bytes < min_bytes);
+        is_low_on_memory || max_load_hundredths.is_some_and(|limit| u64::from(load.load_hundredths) > limit)
     }
 
-    /// Returns the silence that ends a session. It is longer than a short lease: with a lease of zero, nothing else
-    /// would end a session whose network is gone.
-    pub fn silence_limit(&self) -> Duration {
-        self.lease.max(self.unhealthy_after + self.heartbeat)
+    /// Returns the time without contact after which a session is closed.
+    ///
+    /// The timeout exceeds a short lease. With a lease of zero, nothing else would close a session whose network has
+    /// failed.
+    pub fn session_timeout(&self) -> Duration {
+        self.lease.max(self.unhealthy_after + self.heartbeat_interval)
     }
 }

@@ -1,4 +1,4 @@
-//! Changes that the user makes to a running batch, and the settings that result from them.
+//! Commands with which the user changes a running batch, and the state that results from them.
 
 use std::collections::VecDeque;
 
@@ -8,97 +8,100 @@ use titan_proto::id::TaskId;
 
 use crate::id::HostId;
 
-/// Maximum number of tasks in one [`Control`], which must fit into one frame of the journal.
+/// Maximum number of tasks in one [`ControlCommand`], which must fit into one journal frame.
 pub const MAX_CONTROL_TASKS: usize = 50_000;
-/// Number of request IDs that are remembered. A client repeats a request only for a few minutes.
-const MAX_REMEMBERED: usize = 4_096;
+/// Number of request IDs that are retained for deduplication. A client retries a request only for a few minutes.
+const MAX_RECENT_REQUESTS: usize = 4_096;
 
-/// Random number by which a repeated request is recognized.
+/// A random ID that is used to deduplicate retried requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestId(pub u64);
 
-/// A change to a running batch. It is one record, so a crash cannot apply a part of it.
+/// A change to a running batch. Each command is journaled as a single record, so it applies atomically.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Control {
-    /// Cancels these tasks. Unlike those of an interrupted batch, they stay CANCELLED when it is resumed.
+pub enum ControlCommand {
+    /// Cancels these tasks. They stay CANCELLED when the batch is resumed, unlike tasks that were interrupted.
     Cancel(Vec<TaskId>),
-    /// Runs these FAILED tasks again, and then the tasks that were CANCELLED because of them.
+    /// Reruns these FAILED tasks, and then the dependent tasks that were CANCELLED because of them.
     Retry(Vec<TaskId>),
-    /// Starts no more tasks. Running tasks and services are not affected.
+    /// Stops starting tasks. Running tasks and services are not affected.
     Pause,
-    /// Ends a pause.
+    /// Undoes [`ControlCommand::Pause`].
     Unpause,
-    /// Gives these hosts no more tasks.
+    /// Stops assigning tasks to these hosts.
     Drain(Vec<HostId>),
-    /// Drains these hosts, on the user's word that nothing runs there any more.
-    Down(Vec<HostId>),
-    /// Undoes [`Control::Drain`] and [`Control::Down`].
+    /// Drains these hosts and declares them dead: the user guarantees that they no longer run any task.
+    DeclareDead(Vec<HostId>),
+    /// Undoes [`ControlCommand::Drain`] and [`ControlCommand::DeclareDead`].
     Undrain(Vec<HostId>),
     /// Sets the number of slots of these hosts.
-    Slots(Vec<HostId>, u32),
-    /// Adds tasks with these values to the batch's only job. They are numbered once it has all of its own tasks.
-    Add(Vec<Values>),
+    SetSlots(Vec<HostId>, u32),
+    /// Adds tasks with these values to the batch's only job. They get their indexes once the job has read all of its
+    /// own input.
+    AddValues(Vec<ParameterValues>),
 }
 
-/// The values of one task.
-pub type Values = Vec<Vec<u8>>;
+/// The parameter values of one task.
+pub type ParameterValues = Vec<Vec<u8>>;
 
-/// The lasting effect of all controls so far.
+/// The cumulative effect of all control commands.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Controls {
-    /// True if no tasks start.
+pub struct ControlState {
+    /// Whether the batch is paused.
     pub is_paused: bool,
     /// Hosts that get no tasks, including those that are down.
-    pub drained: SortedSet<HostId>,
+    pub drained_hosts: SortedSet<HostId>,
     /// Hosts that the user has declared dead.
-    pub down: SortedSet<HostId>,
-    /// Slots that replace the configured ones.
-    pub slots: SortedMap<HostId, u32>,
-    pub(crate) cancelled: SortedSet<TaskId>,
-    /// Added values that are not tasks yet, by request.
-    pub(crate) added: VecDeque<(RequestId, Vec<Values>)>,
-    applied: VecDeque<RequestId>,
+    pub down_hosts: SortedSet<HostId>,
+    /// Slot counts that override the configured ones.
+    pub slot_overrides: SortedMap<HostId, u32>,
+    pub(crate) cancelled_tasks: SortedSet<TaskId>,
+    /// Added values that have not become tasks yet, grouped by request.
+    pub(crate) pending_additions: VecDeque<(RequestId, Vec<ParameterValues>)>,
+    recent_requests: VecDeque<RequestId>,
 }
 
-impl Controls {
+impl ControlState {
     /// Returns true if this request has already taken effect.
     pub fn has_applied(&self, request: RequestId) -> bool {
-        self.applied.contains(&request)
+        self.recent_requests.contains(&request)
     }
 
-    /// Returns the added values that are not tasks yet.
-    pub fn added_values(&self) -> impl Iterator<Item = &Values> {
-        self.added.iter().flat_map(|(_, values)| values)
+    /// Returns the added values that have not become tasks yet.
+    pub fn added_values(&self) -> impl Iterator<Item = &ParameterValues> {
+        self.pending_additions.iter().flat_map(|(_, values)| values)
     }
 
-    pub(crate) fn note_appended(&mut self, request: RequestId) {
-        self.added.retain(|(other, _)| *other != request);
+    pub(crate) fn mark_appended(&mut self, request: RequestId) {
+        self.pending_additions.retain(|(other, _)| *other != request);
     }
 
-    pub(crate) fn apply(&mut self, request: RequestId, control: &Control) {
-        // An interrupted download replays its last records.
-        let is_repeated = self.has_applied(request);
-        if self.applied.len() == MAX_REMEMBERED {
-            self.applied.pop_front();
+    pub(crate) fn apply(&mut self, request: RequestId, control: &ControlCommand) {
+        // Resuming an interrupted download replays its last records.
+        let is_duplicate = self.has_applied(request);
+        if self.recent_requests.len() == MAX_RECENT_REQUESTS {
+            self.recent_requests.pop_front();
         }
-        self.applied.push_back(request);
+        self.recent_requests.push_back(request);
         match control {
-            Control::Cancel(tasks) => self.cancelled.extend(tasks),
-            Control::Retry(_) => {}
-            Control::Pause => self.is_paused = true,
-            Control::Unpause => self.is_paused = false,
-            Control::Drain(hosts) => self.drained.extend(hosts),
-            Control::Down(hosts) => {
-                self.drained.extend(hosts);
-                self.down.extend(hosts);
+            ControlCommand::Cancel(tasks) => self.cancelled_tasks.extend(tasks),
+            ControlCommand::Retry(_) => {}
+            ControlCommand::Pause => self.is_paused = true,
+            ControlCommand::Unpause => self.is_paused = false,
+            ControlCommand::Drain(hosts) => self.drained_hosts.extend(hosts),
+            ControlCommand::DeclareDead(hosts) => {
+                self.drained_hosts.extend(hosts);
+                self.down_hosts.extend(hosts);
             }
-            Control::Undrain(hosts) => {
-                self.drained.retain(|host| !hosts.contains(host));
-                self.down.retain(|host| !hosts.contains(host));
+            ControlCommand::Undrain(hosts) => {
+                self.drained_hosts.retain(|host| !hosts.contains(host));
+                self.down_hosts.retain(|host| !hosts.contains(host));
             }
-            Control::Slots(hosts, slots) => self.slots.extend(hosts.iter().map(|host| (*host, *slots))),
-            Control::Add(_) if is_repeated => {}
-            Control::Add(values) => self.added.push_back((request, values.clone())),
+            ControlCommand::SetSlots(hosts, slots) => {
+                self.slot_overrides.extend(hosts.iter().map(|host| (*host, *slots)));
+            }
+            ControlCommand::AddValues(_) if is_duplicate => {}
+            ControlCommand::AddValues(values) => self.pending_additions.push_back((request, values.clone())),
         }
     }
 }

@@ -1,233 +1,240 @@
-//! Effects: what the manager wants done. They are carried out in order, so a `Record` comes before the `Acknowledge` that follows it.
+//! Effects: the actions that the manager asks its driver to perform.
+//!
+//! The driver performs effects in order, so a record is journaled before the acknowledgment that follows it is sent.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use titan_collections::SortedSet;
-use titan_proto::command::ProcessEnd;
+use titan_proto::command::ProcessExit;
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::{ResultSummary, ToAgent};
-use titan_proto::service::Endpoint;
+use titan_proto::service::ServiceEndpoint;
 
-use crate::control::{Control, RequestId, Values};
+use crate::control::{ControlCommand, ParameterValues, RequestId};
 use crate::id::{HostId, WorkerId};
-use crate::saved::{Saved, Tried};
-use crate::status::Lifecycle;
+use crate::saved_state::{AttemptInfo, SavedState};
+use crate::status::TaskLifecycle;
 
-/// An action that the manager wants its driver to carry out.
+/// An action for the driver to perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(missing_docs, reason = "a field without a comment is what it is called")]
-pub enum Effect {
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
+pub enum ManagerEffect {
     /// Send a message on a worker's session.
     Send { worker: WorkerId, message: ToAgent },
-    /// Keep the result of an attempt as its task's. If it is empty, it has no bytes, so that there is nothing to keep.
-    Keep { attempt: AttemptId, task: TaskId, is_empty: bool },
-    /// Drop the result of an attempt, or the part of it that is there: it doesn't count.
-    Discard { attempt: AttemptId },
-    /// Put the files that a task has left in their places. The task's result was kept. [`crate::Event::Committed`] follows.
+    /// Store an attempt's result as the result of its task. If `is_empty` is set, there are no bytes to store.
+    AcceptResult { attempt: AttemptId, task: TaskId, is_empty: bool },
+    /// Discard an attempt's result, which may be partial.
+    DiscardResult { attempt: AttemptId },
+    /// Write the output files in a task's accepted result to their destinations, then send
+    /// [`crate::ManagerEvent::Committed`].
     Commit { task: TaskId },
-    /// Tell the job's sink that a task which had ended runs again. [`crate::Event::Reopened`] follows.
+    /// Notify the job's sink that a finished task will run again, then send [`crate::ManagerEvent::Reopened`].
     Reopen { task: TaskId },
     /// Append to the journal.
-    Record(Record),
-    /// Tell the job's sink that a task has ended.
-    Deliver(TaskEnd),
-    /// Close the connection of a worker that was silent for too long. Its session is already counted as lost.
-    EndSession { worker: WorkerId },
-    /// Tell people something, for progress, reports and logs.
-    Report(Report),
-    /// The batch has ended; said once.
-    Finished(Verdict),
+    Record(ManagerRecord),
+    /// Deliver a task's outcome to its job's sink.
+    Deliver(TaskOutcome),
+    /// Close a worker's connection. The manager has already removed the worker.
+    CloseSession { worker: WorkerId },
+    /// Publish an event for the progress display, reports and logs.
+    Report(ManagerReport),
+    /// The batch has finished. Emitted exactly once.
+    Finished(BatchCompletion),
 }
 
-/// End of a task, for its job's sink.
+/// The final outcome of a task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TaskEnd {
-    /// The task.
+pub struct TaskOutcome {
+    /// The task that has finished.
     pub task: TaskId,
     /// COMPLETED, FAILED or CANCELLED.
-    pub state: Lifecycle,
-    /// The attempt that counts, or the last one that failed; None: none was started, or all were lost.
+    pub state: TaskLifecycle,
+    /// The accepted attempt, or else the last failed one. `None` if no attempt was started or all were lost.
     pub attempt: Option<AttemptId>,
-    /// Attempts that were started, lost ones included.
-    pub attempts: u32,
-    /// Host on which that attempt ran.
+    /// Number of started attempts, including lost ones.
+    pub attempt_count: u32,
+    /// Host on which `attempt` ran.
     pub host: Option<HostId>,
-    /// True if the result of that attempt was kept.
+    /// Whether the result of `attempt` was stored.
     pub has_result: bool,
-    /// Exit status and resource use of that attempt's process.
-    pub process: Option<ProcessEnd>,
-    /// Reason why the task isn't COMPLETED.
+    /// Exit status and resource usage of the attempt's process.
+    pub process: Option<ProcessExit>,
+    /// Why the task did not complete.
     pub reason: Option<String>,
 }
 
-impl TaskEnd {
-    /// Returns true if the journal gets an entry for this end. A task that was never tried, and is CANCELLED because
-    /// the whole batch stops, gets none: the end of the batch stands for any number of them.
-    pub fn is_noted(&self) -> bool {
-        self.state != Lifecycle::Cancelled || self.attempts > 0 || self.reason.is_some()
+impl TaskOutcome {
+    /// Returns true if this outcome needs a journal entry.
+    ///
+    /// Tasks that never started and are CANCELLED only because the batch stops need none. The entry for the end of the
+    /// batch covers all of them.
+    pub fn is_journaled(&self) -> bool {
+        self.state != TaskLifecycle::Cancelled || self.attempt_count > 0 || self.reason.is_some()
     }
 }
 
-/// Something that the journal has to keep. A batch is resumed from these records.
+/// A state change that must be journaled. A batch is resumed from these records.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "a field without a comment is what it is called")]
-pub enum Record {
-    /// A job has grown to this number of tasks, earlier ones included.
-    Grown { job: JobId, tasks: u32 },
-    /// A job has all its tasks.
-    Closed { job: JobId },
-    /// An attempt is given to a host. The record needn't be durable before the attempt is sent.
-    Given { task: TaskId, attempt: AttemptId, host: HostId },
-    /// An attempt that was given to a host can't run any more, and nothing came of it.
-    Over { attempt: AttemptId },
-    /// An attempt at a task has run well and its result is kept. The task's files are still to be put in their places.
-    Kept(Kept),
-    /// An attempt failed; its task may be tried again. If the failure is its own, it counts as a try of the task.
-    AttemptFailed { task: TaskId, attempt: AttemptId, host: HostId, reason: String, is_its_own: bool },
-    /// A task is COMPLETED, FAILED or CANCELLED. A COMPLETED one has the length and checksum of its result.
-    Ended { end: TaskEnd, summary: Option<ResultSummary> },
-    /// A host had a fault that isn't a task's own.
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
+pub enum ManagerRecord {
+    /// A job has grown to a total of `task_count` tasks.
+    JobGrown { job: JobId, task_count: u32 },
+    /// A job's number of tasks is final.
+    JobClosed { job: JobId },
+    /// An attempt was assigned to a host. The attempt may be sent before this record is durable.
+    AttemptAssigned { task: TaskId, attempt: AttemptId, host: HostId },
+    /// An assigned attempt can no longer be running, and did not affect its task.
+    AttemptDropped { attempt: AttemptId },
+    /// An attempt succeeded and its result is stored. The task's output files are not committed yet.
+    ResultAccepted(AcceptedResult),
+    /// An attempt failed, and its task may be retried. The failure counts against the retry limit only if
+    /// `is_task_fault` is set.
+    AttemptFailed { task: TaskId, attempt: AttemptId, host: HostId, reason: String, is_task_fault: bool },
+    /// A task has reached a final state. For a COMPLETED task, `summary` holds the length and checksum of its result.
+    TaskFinished { outcome: TaskOutcome, summary: Option<ResultSummary> },
+    /// A failure was attributed to a host instead of a task.
     HostFault { host: HostId },
     /// The user has changed the batch.
-    Control { request: RequestId, control: Control },
-    /// The values that this request added are the tasks from `first` on.
-    Appended { request: RequestId, first: TaskId, values: Vec<Values> },
+    Control { request: RequestId, control: ControlCommand },
+    /// The values that a request added have become consecutive tasks, starting at `first_task`.
+    ValuesAppended { request: RequestId, first_task: TaskId, values: Vec<ParameterValues> },
     /// Scheduling state has changed.
-    Saved(Saved),
+    Saved(SavedState),
 }
 
-impl Record {
-    /// Returns the attempt that is over when this is recorded.
-    pub fn ended_attempt(&self) -> Option<AttemptId> {
+impl ManagerRecord {
+    /// Returns the attempt that this record marks as finished, if any.
+    pub fn finished_attempt(&self) -> Option<AttemptId> {
         match self {
-            Self::Over { attempt } | Self::AttemptFailed { attempt, .. } => Some(*attempt),
-            Self::Kept(kept) => Some(kept.attempt),
-            Self::Ended { end, .. } => end.attempt,
-            Self::Grown { .. }
-            | Self::Closed { .. }
-            | Self::Given { .. }
+            Self::AttemptDropped { attempt } | Self::AttemptFailed { attempt, .. } => Some(*attempt),
+            Self::ResultAccepted(result) => Some(result.attempt),
+            Self::TaskFinished { outcome, .. } => outcome.attempt,
+            Self::JobGrown { .. }
+            | Self::JobClosed { .. }
+            | Self::AttemptAssigned { .. }
             | Self::HostFault { .. }
             | Self::Control { .. }
             | Self::Saved(_)
-            | Self::Appended { .. } => None,
+            | Self::ValuesAppended { .. } => None,
         }
     }
 }
 
-/// An attempt that counts, and whose result is kept.
+/// A successful attempt whose result was accepted for its task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "a field is what it is called")]
-pub struct Kept {
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
+pub struct AcceptedResult {
     pub task: TaskId,
     pub attempt: AttemptId,
     pub host: HostId,
-    pub process: Option<ProcessEnd>,
+    pub process: Option<ProcessExit>,
     pub summary: ResultSummary,
 }
 
-impl From<Kept> for Tried {
-    fn from(Kept { task, attempt, host, process, .. }: Kept) -> Self {
+impl From<AcceptedResult> for AttemptInfo {
+    fn from(AcceptedResult { task, attempt, host, process, .. }: AcceptedResult) -> Self {
         Self { task, attempt, host, process }
     }
 }
 
-/// News for people.
+/// An event for the progress display, reports and logs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "a field without a comment is what it is called")]
-pub enum Report {
-    /// An attempt runs.
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
+pub enum ManagerReport {
+    /// An attempt has started.
     Started { task: TaskId, attempt: AttemptId, host: HostId },
-    /// An attempt that an earlier manager had started runs on for this one.
+    /// This manager has adopted a running attempt of a previous manager.
     Adopted {
         task: TaskId,
         attempt: AttemptId,
         host: HostId,
-        /// How long it has been running; zero if the report comes from another process.
+        /// How long the attempt has been running. Not serialized, so it is zero in reports from another process.
         #[serde(skip)]
         elapsed: Duration,
     },
-    /// A task is COMPLETED by this attempt, which ran for the time `compute`.
-    Completed { task: TaskId, attempt: AttemptId, host: HostId, compute: Duration, process: Option<ProcessEnd> },
+    /// An attempt has completed its task.
+    Completed { task: TaskId, attempt: AttemptId, host: HostId, run_time: Duration, process: Option<ProcessExit> },
     /// An attempt failed.
     AttemptFailed {
         task: TaskId,
         host: HostId,
         reason: String,
-        /// Number of this try, from 1.
-        attempt: u32,
-        /// Number of tries that the task has.
-        of: u32,
-        /// Time that the task waits for its next try.
-        wait: Duration,
-        process: Option<ProcessEnd>,
+        /// One-based number of this attempt.
+        attempt_number: u32,
+        /// Maximum number of attempts.
+        max_attempts: u32,
+        /// Delay before the retry.
+        retry_after: Duration,
+        process: Option<ProcessExit>,
     },
-    /// An attempt failed, but not as a try of its task: its host lacks something or is in trouble, or it ran beside an
-    /// earlier attempt. The task doesn't go to that host again.
-    HostLacks { task: TaskId, host: HostId, reason: String },
-    /// The setup of a job fails on a host, so none of its tasks goes there any more. Comes for each attempt that fails for this reason.
+    /// An attempt failed without using up a retry: its host lacks a requirement or is faulty, or the attempt was
+    /// speculative. The host is now excluded for the task.
+    HostExcluded { task: TaskId, host: HostId, reason: String },
+    /// A job's setup failed on a host, which is now excluded for the job. Reported once per affected attempt.
     SetupFailed { task: TaskId, host: HostId, reason: String },
-    /// Tasks that may not run twice wait until the lease of a lost worker is over, for `span` at most.
-    Held { host: HostId, tasks: u32, span: Duration },
-    /// A host had a fault that isn't a task's own.
+    /// Tasks whose attempts must not overlap are waiting for a lost worker's lease to expire.
+    TasksHeld { host: HostId, task_count: u32, max_delay: Duration },
+    /// A failure was attributed to a host instead of a task.
     HostFault { host: HostId },
-    /// A host has had so many faults of its own in a row that it gets no tasks for a while. The reason is that of the last one.
-    Quarantined { host: HostId, faults: u32, reason: String, span: Duration },
-    /// A host has room for fewer tasks at once than it has slots. The reason names the resource that is short. May come often.
-    Crowded { host: HostId, room: u32, slots: u32, reason: String },
-    /// A host that was kept away gets tasks again. If it is needed, its time isn't over yet, but something waits that no
-    /// other host can do.
-    Released { host: HostId, is_needed: bool },
-    /// No host is up, and the batch still waits for one for that time.
-    NoneUp { span: Duration },
-    /// A task has run for `span`, which is much longer than others of its job, and gets a second attempt on this host.
-    Speculated { task: TaskId, host: HostId, span: Duration },
-    /// An outcome came for an attempt that no longer counts, and was dropped.
-    Late { attempt: AttemptId, host: HostId },
-    /// A worker is silent. It gets no new work, and other workers get its tasks that may run twice.
+    /// A host is quarantined after consecutive faults. `reason` describes the last fault.
+    Quarantined { host: HostId, consecutive_faults: u32, reason: String, duration: Duration },
+    /// A host can run fewer tasks at once than it has slots. `reason` names the scarce resource. May be reported
+    /// repeatedly.
+    SlotsReduced { host: HostId, usable_slots: u32, slots: u32, reason: String },
+    /// A host's quarantine has ended. If `is_early` is set, the cause is that no other host can run a pending task.
+    QuarantineLifted { host: HostId, is_early: bool },
+    /// No host is up. The batch waits up to `timeout` for one to connect.
+    NoHostsUp { timeout: Duration },
+    /// A straggler gets a speculative attempt on this host. `elapsed` is the run time of its first attempt.
+    SpeculationStarted { task: TaskId, host: HostId, elapsed: Duration },
+    /// The outcome of a cancelled or superseded attempt arrived and was ignored.
+    LateOutcome { attempt: AttemptId, host: HostId },
+    /// A worker is unresponsive. It gets no new tasks, and its tasks are requeued if their attempts may overlap.
     Unhealthy {
         host: HostId,
-        /// Time for which it has been silent.
-        silent: Duration,
-        /// Number of tasks that are given to others.
-        given_back: u32,
+        since_last_contact: Duration,
+        /// Number of requeued tasks.
+        requeued_count: u32,
     },
-    /// A worker speaks again.
+    /// An unresponsive worker is in contact again.
     HealthyAgain { host: HostId },
-    /// A worker's session is lost and that many tasks are given back.
-    Lost { host: HostId, given_back: u32 },
-    /// A worker's slots have less memory than any task needs: it gets none.
-    TooSmall { host: HostId, slot_bytes: u64, task_bytes: u64 },
-    /// A replica of a service is ready, and is reached there.
-    Ready { task: TaskId, attempt: AttemptId, host: HostId, endpoint: Endpoint },
-    /// A replica that was ready isn't any more.
-    Unready { task: TaskId, attempt: AttemptId },
-    /// An attempt was preempted or found its GPU occupied. Its task waits again, and no retry is used up.
+    /// A worker's session was lost. `requeued_count` is the number of requeued tasks.
+    WorkerLost { host: HostId, requeued_count: u32 },
+    /// A worker gets no tasks, because its memory per slot is too small for every job.
+    InsufficientMemory { host: HostId, slot_bytes: u64, required_bytes: u64 },
+    /// A service replica is ready at this endpoint.
+    ReplicaReady { task: TaskId, attempt: AttemptId, host: HostId, endpoint: ServiceEndpoint },
+    /// A service replica is no longer ready.
+    ReplicaUnready { task: TaskId, attempt: AttemptId },
+    /// An attempt was preempted or found its GPU occupied. Its task is requeued without using up a retry.
     Requeued { task: TaskId, host: HostId, is_preempted: bool },
     /// The user has changed the batch.
-    Control(Control),
+    Control(ControlCommand),
     /// These tasks were FAILED or CANCELLED, and are PENDING again.
     Reopened { tasks: SortedSet<TaskId> },
 }
 
-/// Reason why a batch has ended.
+/// Why a batch has finished.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum End {
-    /// Every task has run as far as it could.
+pub enum FinishReason {
+    /// All tasks have reached a final state.
     Done,
-    /// The batch was cancelled by [`crate::Event::Cancel`].
+    /// The batch was cancelled by [`crate::ManagerEvent::Cancel`].
     Cancelled,
-    /// The condition of [`crate::config::Halt`] was met; true: this counts as success.
+    /// The batch was halted, usually by its [`crate::config::HaltPolicy`]. The flag is true if the halt counts as
+    /// success.
     Halted(bool),
-    /// No usable worker is up or being started, or fewer than `min_workers` from the beginning.
+    /// No usable worker is connected or being launched, or fewer than `min_workers` were available at the start.
     NoWorkers,
 }
 
-/// End of a batch. Every task is counted in one of the three numbers.
+/// How a batch finished. Every task is included in exactly one of the three counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "a field is what it is called")]
-pub struct Verdict {
-    pub end: End,
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
+pub struct BatchCompletion {
+    #[serde(rename = "end")]
+    pub reason: FinishReason,
     pub completed: u64,
     pub failed: u64,
     pub cancelled: u64,

@@ -1,4 +1,4 @@
-//! Events that the manager handles, and the jobs and hosts that they describe.
+//! Input events of the manager, and the descriptions of jobs and workers that they carry.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,246 +6,262 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use titan_collections::SortedSet;
 use titan_proto::id::{JobId, TaskId};
-use titan_proto::message::{Held, ToManager, Work};
+use titan_proto::message::{HeldAttempt, JobPayload, ToManager};
 
 use crate::backpressure::Backpressure;
-use crate::control::{Control, RequestId};
-use crate::effect::{End, Record};
+use crate::control::{ControlCommand, RequestId};
+use crate::effect::{FinishReason, ManagerRecord};
 pub use crate::id::{HostId, WorkerId};
 
 /// Resources of a worker.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Capacity {
+pub struct WorkerCapacity {
     /// Number of tasks that may run at once; at least 1.
     pub slots: u32,
-    /// Cores for tasks that ask for cores.
+    /// Number of cores available to tasks that request cores.
     pub cores: u32,
-    /// Memory for all tasks together, in bytes.
+    /// Total memory available to tasks.
     pub memory_bytes: u64,
-    /// Counted resources, by name.
+    /// Quantities of custom resources, by name.
     pub resources: BTreeMap<String, u32>,
-    /// Labels that `where` can name: `name`, `os`, `arch` and the host's own labels. A label without a value has an empty one.
+    /// Labels that a `where` constraint can match: `name`, `os`, `arch` and user-defined labels. A label without a
+    /// value maps to the empty string.
     pub labels: BTreeMap<String, String>,
     /// Number of GPUs that tasks may use; `None` until the worker has reported it.
     #[serde(default)]
     pub gpus: Option<u32>,
-    /// Terms on which the worker was lent. None: it is its user's own.
+    /// The allocation in which the worker runs, or `None` for a permanent host.
     #[serde(default)]
-    pub loan: Option<Allocation>,
+    pub allocation: Option<Allocation>,
 }
 
-/// Terms on which an engine such as Slurm lends a worker. All that runs there ends when titan loses the worker.
+/// A temporary allocation from a cluster scheduler such as Slurm. All of its processes are killed when Titan loses the
+/// worker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Allocation {
-    /// Time that was left when the worker joined. None: it has no end.
-    pub left: Option<Duration>,
-    /// All of that time in the words of whoever asked for it, such as `-t 1h`.
-    pub asked: String,
+    /// Time that remained when the worker joined, or `None` if there is no time limit.
+    pub remaining_time: Option<Duration>,
+    /// The time limit as the user specified it, such as `-t 1h`. Used in messages.
+    pub time_limit_label: String,
 }
 
 impl Allocation {
-    /// A worker that is lost so shortly before its end was ended by its engine.
-    pub const NEAR_END: Duration = Duration::from_secs(30);
+    /// If a worker is lost within this time of its time limit, the allocation is assumed to have expired.
+    pub const EXPIRY_MARGIN: Duration = Duration::from_secs(30);
 }
 
-/// Resources that one task of a job needs while it runs, beside a slot.
+/// Resources that each task of a job needs in addition to a slot.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Request {
-    /// Cores; 0: the task doesn't ask for cores and needs only a slot. Beside tasks that do ask, it counts as one core.
+pub struct ResourceRequest {
+    /// Number of cores. If zero, the task needs only a slot, but counts as one core against tasks that do request
+    /// cores.
     pub cpus: u32,
-    /// Memory that is reserved, in bytes; 0: none.
+    /// Memory to reserve, or zero for none.
     pub memory_bytes: u64,
-    /// Counted resources, by name.
+    /// Quantities of custom resources, by name.
     pub resources: BTreeMap<String, u32>,
-    /// GPUs, in thousandths of a device: a fraction of one, or a multiple.
+    /// Number of GPUs in thousandths: either a fraction of one device, or a whole number of devices.
     #[serde(skip_serializing_if = "is_zero")]
     pub gpu_thousandths: u32,
-    /// Conditions on a worker's labels; all must hold.
-    pub wanted: Vec<Condition>,
-    /// True if the task takes no slot, because it runs beside others.
-    pub is_beside: bool,
+    /// Constraints on the worker's labels, all of which must match.
+    #[serde(rename = "wanted")]
+    pub constraints: Vec<LabelConstraint>,
+    /// Whether the task runs without occupying a slot, as the replicas of a service do.
+    #[serde(rename = "is_beside")]
+    pub is_slotless: bool,
 }
 
 fn is_zero(number: &u32) -> bool {
     *number == 0
 }
 
-/// One condition of a `where`.
+/// One constraint in a `where` list.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Condition {
-    /// The label.
+pub struct LabelConstraint {
+    /// Name of the label.
     pub label: String,
-    /// The value that the label must have; None: any.
+    /// Required value of the label, or `None` to accept any value.
     pub value: Option<String>,
-    /// True if the condition must not hold.
+    /// Whether the match is inverted.
     pub negated: bool,
 }
 
-/// When a task may get another attempt while an earlier one may still be running. Rescheduling, speculation and recovery all
-/// follow this policy. Stored batches contain the names of the variants.
+/// Determines when a task may be rerun although an earlier attempt may still be running. Rescheduling, speculation and
+/// recovery all follow this policy.
+///
+/// The variant names are part of the stored batch format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Rerun {
-    /// When its host is unresponsive, or the attempt is slow.
+pub enum RerunPolicy {
+    /// Attempts may overlap if the earlier one is slow or its host is unresponsive.
     Anytime,
-    /// When its host is unresponsive.
+    /// Attempts may overlap only if the earlier one's host is unresponsive.
     Unresponsive,
-    /// Never: the earlier attempt must be known to have stopped, or its lease must have expired.
+    /// Attempts never overlap: the earlier one must be known to have stopped, or its lease must have expired.
     Lost,
 }
 
-/// A job that another one waits for.
+/// A dependency on another job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Dependency {
-    /// The job, submitted before.
+pub struct JobDependency {
+    /// The upstream job, which must have been submitted earlier.
     pub job: JobId,
-    /// True if group i waits for group i only; otherwise each task waits for all tasks of the job.
-    pub each: bool,
-    /// True if FAILED and CANCELLED tasks let the waiting task start too; otherwise they make it CANCELLED.
-    pub any_end: bool,
+    /// Whether task group `i` waits only for upstream group `i`. Otherwise each task waits for the entire upstream job.
+    #[serde(rename = "each")]
+    pub is_per_task: bool,
+    /// Whether FAILED and CANCELLED upstream tasks satisfy the dependency. Otherwise they cancel the dependent task.
+    #[serde(rename = "any_end")]
+    pub allows_failure: bool,
 }
 
-/// A job as it is submitted.
+/// The description of a submitted job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobSpec {
-    /// Name of the job, for messages to people.
+    /// Name of the job in user-facing messages.
     pub name: String,
-    /// The kernel or command that its tasks run.
-    pub work: Work,
-    /// Number of tasks that it has so far.
-    pub tasks: u32,
-    /// True if the job has all its tasks; otherwise it may grow until it is closed.
-    pub closed: bool,
-    /// Further attempts after one that failed.
+    /// The kernel or command that the tasks run.
+    pub work: JobPayload,
+    /// Current number of tasks.
+    pub task_count: u32,
+    /// Whether the number of tasks is final. An open job may grow.
+    pub is_closed: bool,
+    /// Maximum number of retries for a failed task.
     pub retries: u32,
-    /// Time that a task waits for its next try after its first failure. It doubles with each further failure. None: no
-    /// time if the task has run, and a second if it couldn't begin.
-    pub retry_wait: Option<Duration>,
-    /// Memory that a task needs of its slot, in bytes; a worker whose slots have less can't take it.
+    /// Delay before the first retry, which doubles with each further failure. The default is zero, or one second if the
+    /// task's process could not be started.
+    pub retry_delay: Option<Duration>,
+    /// Minimum memory per slot that a worker must have to run the tasks.
     pub slot_memory_bytes: u64,
-    /// Resources that a task needs beside a slot.
-    pub request: Request,
-    /// Rule for running a task again while its old attempt may still run.
-    pub rerun: Rerun,
-    /// Priority of its tasks. Those with a higher one go first.
+    /// Resources that each task needs in addition to a slot.
+    pub request: ResourceRequest,
+    /// Policy for rerunning a task whose previous attempt may still be running.
+    pub rerun: RerunPolicy,
+    /// Tasks with a higher priority are scheduled first.
     pub priority: i32,
-    /// Number of tasks that belong together as a group; at least 1. A job that waits for this one task by task waits for whole groups.
-    pub group: u32,
+    /// Number of consecutive tasks that form a group; at least 1. Per-task dependencies apply to entire groups.
+    pub group_size: u32,
     /// Jobs that this one waits for.
-    pub after: Vec<Dependency>,
-    /// True if the files of a task must be in their places before it is COMPLETED. [`Event::Committed`] says when they are.
-    pub commits: bool,
-    /// Rules for a service, whose tasks run for as long as others need them. None: they run to their end.
-    pub service: Option<Serves>,
+    pub dependencies: Vec<JobDependency>,
+    /// Whether a task's output files must be committed before it is COMPLETED. See [`ManagerEvent::Committed`].
+    pub commits_outputs: bool,
+    /// Set if the job is a service, whose tasks run for as long as other jobs need them.
+    pub service: Option<ServiceSpec>,
 }
 
-/// Rules for a service. Its tasks are its replicas.
+/// Settings of a job that is a service. The job's tasks are the replicas.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Serves {
-    /// Number of replicas that have to be ready for those who need it.
-    pub enough: u32,
-    /// True if it has what tasks put into it, and begins with nothing when it is started again.
+pub struct ServiceSpec {
+    /// Number of replicas that must be ready before dependent tasks start.
+    pub min_ready: u32,
+    /// Whether the service holds data from tasks, which is lost when a replica restarts.
     pub is_stateful: bool,
-    /// Services whose places its replicas know from their beginning. When one of these moves, the replicas begin anew.
-    pub names: Vec<JobId>,
+    /// Services whose addresses the replicas receive at startup. If one of these addresses changes, the replicas are
+    /// restarted.
+    pub referenced_services: Vec<JobId>,
 }
 
 impl JobSpec {
-    /// Makes a closed job with that many tasks. They may run twice, are tried once, need nothing but a slot, and wait for no other job.
-    pub fn new(name: impl Into<String>, work: Work, tasks: u32) -> Self {
+    /// Creates a closed job without retries, dependencies or resource requests. Attempts of its tasks may overlap.
+    pub fn new(name: impl Into<String>, work: JobPayload, task_count: u32) -> Self {
         Self {
             name: name.into(),
             work,
-            tasks,
-            closed: true,
+            task_count,
+            is_closed: true,
             retries: 0,
-            retry_wait: None,
+            retry_delay: None,
             slot_memory_bytes: 0,
-            request: Request::default(),
-            rerun: Rerun::Anytime,
+            request: ResourceRequest::default(),
+            rerun: RerunPolicy::Anytime,
             priority: 0,
-            group: 1,
-            after: Vec::new(),
-            commits: false,
+            group_size: 1,
+            dependencies: Vec::new(),
+            commits_outputs: false,
             service: None,
         }
     }
 }
 
-/// Something that happened. Jobs are numbered from 0 in the order of their submission.
+/// An input to the manager.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "a field without a comment is what it is called")]
-pub enum Event {
-    /// New jobs are to be run. Jobs that belong together come in one event; otherwise the batch could be over before
-    /// the last of them has come.
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
+pub enum ManagerEvent {
+    /// Submits jobs, which are numbered from 0 in order of submission. Related jobs must be submitted in one event, or
+    /// the batch could finish before the last one arrives.
     Submit(Vec<JobSpec>),
-    /// A job that isn't closed has that many new tasks.
-    Grow { job: JobId, tasks: u32 },
-    /// A job has all its tasks.
+    /// Adds tasks to an open job.
+    Grow { job: JobId, new_tasks: u32 },
+    /// Marks a job's number of tasks as final.
     Close { job: JobId },
-    /// A host is being started for the first time. All hosts are announced before the first job, so that "too few" can be
-    /// told from "not yet announced".
+    /// A host's agent is being launched for the first time. All hosts are announced before the first job, so that the
+    /// manager can reliably detect a shortage of hosts.
     HostStarting { host: HostId },
-    /// A host comes when it can, however long that takes: it is asked for when tasks wait, and may stand in a queue.
-    HostLater { host: HostId },
-    /// A worker isn't needed any more. It is let go if it holds nothing.
-    LetGo { worker: WorkerId },
-    /// A start of a host has failed, and another one follows.
+    /// A host is allocated on demand, when tasks are waiting. The allocation may be queued, so the manager waits for it
+    /// without a timeout.
+    HostOnDemand { host: HostId },
+    /// Releases a worker that is no longer needed. Ignored if the worker still has attempts.
+    ReleaseWorker { worker: WorkerId },
+    /// Launching a host's agent failed and will be retried.
     StartFailed { host: HostId },
-    /// A host is given up for this batch.
+    /// The driver has given up on a host for this batch.
     HostDown { host: HostId },
-    /// All that earlier agents of this batch have run on a host has ended.
-    HostEmptied { host: HostId },
-    /// An agent has said hello.
+    /// All processes that earlier agents of this batch started on a host have exited.
+    HostCleanedUp { host: HostId },
+    /// An agent has completed its handshake.
     WorkerJoined {
         host: HostId,
-        /// Number of the new worker, never used before.
+        /// ID of the new worker. IDs are never reused.
         worker: WorkerId,
-        capacity: Capacity,
-        /// True if everything that earlier agents of this batch have run on that host is known to have ended, except what is in `held`.
-        is_alone: bool,
-        /// Attempts that the agent has from an earlier manager, and could go on with for this one.
-        held: Vec<Held>,
+        capacity: WorkerCapacity,
+        /// Whether all attempts that earlier agents of this batch ran on the host are known to have exited, apart from
+        /// `held_attempts`.
+        is_host_clean: bool,
+        /// Attempts of a previous manager that the agent still holds and offers for adoption.
+        held_attempts: Vec<HeldAttempt>,
     },
-    /// A message from a worker; also a sign of life.
+    /// A worker has sent a message, which also counts as a heartbeat.
     Message { worker: WorkerId, message: ToManager },
-    /// A sign of life without a message.
-    Heard { worker: WorkerId },
-    /// A worker's session is over. Its host is being started afresh, unless `HostDown` follows. If the worker is dead,
-    /// everything that it ran is known to have ended; otherwise its lease has to run out first.
+    /// A worker has shown that it is alive without sending a message.
+    Heartbeat { worker: WorkerId },
+    /// A worker's session was lost. Its agent is being relaunched, unless `HostDown` follows.
+    ///
+    /// If `is_dead` is set, all of the worker's attempts are known to have exited. Otherwise they may run until its
+    /// lease expires.
     SessionLost { worker: WorkerId, is_dead: bool },
-    /// [`crate::Effect::Commit`] is done: the task's files are in their places, unless there was a problem.
-    Committed { task: TaskId, problem: Option<String> },
-    /// Another manager, which does the work of this batch, has noted this. This one has no workers, and only follows.
-    Noted(Record),
-    /// That manager has come to its end.
-    Followed(End),
-    /// Nobody wants a task any more. It is CANCELLED, unless it has run well before.
+    /// [`crate::ManagerEffect::Commit`] has finished. The task's output files are committed unless `error` is set.
+    Committed { task: TaskId, error: Option<String> },
+    /// The leader has journaled this record. Only a follower receives this event.
+    Replicated(ManagerRecord),
+    /// The leader has finished the batch. Only a follower receives this event.
+    LeaderFinished(FinishReason),
+    /// Cancels a task, unless one of its attempts has already succeeded.
     CancelTask { task: TaskId },
-    /// The batch is cancelled: no more tasks start, and running ones are stopped.
+    /// Cancels the batch: no more tasks start, and running tasks are stopped.
     Cancel,
-    /// Results can't be kept any more: no more tasks start, and running ones go on.
+    /// Halts the batch because results can no longer be stored: no more tasks start, but running tasks continue.
     Halt,
-    /// The tasks that were told to stop have had their time. They are CANCELLED without waiting for their hosts.
+    /// The grace period for stopping tasks has expired. They become CANCELLED without confirmation from their hosts.
     StopTimedOut,
-    /// The batch ends without waiting for anything: every task that isn't over is CANCELLED.
+    /// Ends the batch immediately. All unfinished tasks become CANCELLED.
     Abandon,
-    /// A service is to run otherwise from now on. Its replicas are replaced one after another. What it asks of hosts, and for which jobs it
-    /// waits, stays the same.
-    Change { job: JobId, spec: Box<JobSpec> },
-    /// Time has passed.
+    /// Starts a rolling update of a service. Its resource request and dependencies do not change.
+    UpdateService { job: JobId, spec: Box<JobSpec> },
+    /// A periodic timer event.
     Tick,
-    /// Replaces the set of draining hosts; the empty set ends draining. These hosts get no new attempts, their queued attempts are
-    /// recalled, and their replicas move to other hosts once no running task uses them. Replicas of stateful services stay.
+    /// Replaces the set of draining hosts; the empty set ends draining.
+    ///
+    /// A draining host gets no new attempts, and its queued attempts are recalled. Its replicas move to other hosts
+    /// once no running task uses them, except for those of stateful services.
     Drain { hosts: SortedSet<HostId> },
     /// Replaces the set of tasks that wait because of unprinted output.
     Backpressure(Backpressure),
-    /// [`crate::Effect::Commit`] has failed through no fault of the task. The next manager repeats it.
-    Undelivered { task: TaskId },
-    /// This machine cannot store the result of an attempt. The next manager runs its task again.
-    Unstored { attempt: titan_proto::id::AttemptId },
-    /// The user changes the batch. Its tasks and hosts must exist.
-    Control { request: RequestId, control: Control },
-    /// [`crate::Effect::Reopen`] is done.
+    /// [`crate::ManagerEffect::Commit`] has failed for a reason unrelated to the task. The next manager retries the
+    /// commit.
+    CommitAborted { task: TaskId },
+    /// The result of an attempt could not be stored locally. The next manager reruns the task.
+    StoreFailed { attempt: titan_proto::id::AttemptId },
+    /// Applies a user's command. The tasks and hosts that it refers to must exist.
+    Control { request: RequestId, control: ControlCommand },
+    /// [`crate::ManagerEffect::Reopen`] has finished.
     Reopened { task: TaskId },
 }

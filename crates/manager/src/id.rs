@@ -2,10 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Number of a host: its place in the driver's list.
+/// Identifies a host by its index in the driver's host list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct HostId(pub u32);
 
-/// Number of a worker: one running agent, as the manager sees it. A host whose agent is started afresh is a new worker.
+/// Identifies a worker, which is a connected agent. A restarted agent is a new worker with a new ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct WorkerId(pub u32);

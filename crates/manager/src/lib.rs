@@ -1,38 +1,44 @@
-//! Decides which worker runs which task, and what the outcome of an attempt means. The manager is a state machine without a clock, a
-//! socket, a thread or a file: the same events give the same effects. So it can be simulated, replayed and, later, replicated.
+//! Decides which worker runs which task, and what the outcome of an attempt means for its task.
+//!
+//! The manager is a deterministic state machine without a clock, threads or I/O: the same events always produce the
+//! same effects. This allows it to be simulated, replayed and replicated.
 //!
 //! # Layout
 //! - [`event`] and [`effect`]: the input and output of [`Manager::handle`], the only function that changes the state.
-//! - [`config`], [`policy`] and [`control`]: settings, the choice among workers, and the user's changes to a running batch.
-//! - [`journal`] and [`saved`]: the durable log of a batch, and the scheduling state in it.
-//! - [`session_state`]: checks what a worker sends against what it was given.
-//! - `state`: the parts of the manager. Each owns its data and invariant; the modules in `manager` coordinate them.
+//! - [`config`], [`policy`] and [`control`]: settings, placement policies, and the user's changes to a running batch.
+//! - [`journal`] and [`saved_state`]: a batch's write-ahead log, and the scheduling state that it stores.
+//! - [`worker_session`]: validates a worker's messages against its assigned attempts.
+//! - `state`: the manager's components. Each owns its data and invariants; the modules in `manager` coordinate them.
 //!
-//! | Part | Owns |
+//! | Component | Owns |
 //! |---|---|
-//! | `Jobs` | jobs, task states, dependencies and totals |
-//! | `Queue`, `Admission` | the tasks that wait for a worker, and when any may start |
-//! | `Retries`, `Fencing` | the tasks that wait for a retry, or for the end of an earlier attempt |
-//! | `Workers` | connected agents, their attempts and their order for placement |
-//! | `Hosts`, `Quarantines` | which hosts are up or waited for, and which get no tasks because of faults |
-//! | `Services` | readiness, rolling updates and shutdown of services |
-//! | [`Controls`], `Shutdown` | the user's changes; why the batch stops, and its verdict |
-//! | `Recovery` | logged state that is not restored yet, and the adoption of earlier attempts |
+//! | `JobTable` | jobs, task states, dependencies and totals |
+//! | `TaskQueue`, `AdmissionControl` | the tasks that wait for a worker, and whether any may start |
+//! | `RetryTracker`, `Fencing` | the tasks that wait for a retry, or for an earlier attempt to stop |
+//! | `WorkerTable` | connected agents, their attempts and their placement order |
+//! | `HostTable`, `QuarantineTracker` | the availability of hosts, and quarantines after repeated faults |
+//! | `ServiceTable` | readiness, rolling updates and shutdown of services |
+//! | [`ControlState`], `ShutdownState` | the user's changes; why the batch stops, and how it finished |
+//! | `RecoveryTracker` | journaled state that is not restored yet, and the adoption of running attempts |
 //!
 //! # Recovery
-//! [`Manager::resumed`] names the source of each part. The log names the host of every attempt. Until that host reports, the task
-//! counts as running, so a dead host delays only its own tasks. Decisions that depend on all tasks (starts under `--halt`,
-//! speculation, moving a service) wait for all of these hosts, at most for [`Config::unhealthy_after`]. Only the time between two
-//! managers comes from wall clocks, so clock skew can shift the end of a wait by up to its length, but never affects a lease.
+//! [`Manager::resumed`] documents how each component is restored. The journal records the host of every attempt. Until
+//! that host reports, the task counts as running, so a dead host delays only its own tasks. Decisions that depend on
+//! all tasks (starts under `--halt`, speculation, moving a service) wait for all of these hosts, for at most
+//! [`ManagerConfig::unhealthy_after`].
+//!
+//! Wall clocks measure only the gap between two managers. Clock skew can therefore shift the end of a delay by up to
+//! the delay's length, but never affects a lease.
 //!
 //! # Fencing
-//! A job's [`Rerun`] policy says when two attempts may overlap; the first to complete wins. A host failure is not the task's
-//! failure, so another host gets the task. If it must not overlap, it is rerun ten seconds after the lost agent's lease expires.
+//! A job's [`RerunPolicy`] determines when two attempts may overlap; the first to complete wins. A host failure does
+//! not count against the task, which moves to another host. If its attempts must not overlap, the task is rerun ten
+//! seconds after the lost agent's lease expires.
 //!
-//! # Controls
-//! A [`Control`] is one record. Recovery restores the recent request IDs, so that a repeated request is recognized. A retried task
-//! starts only after its sink has dropped the old result. Added values wait until the job has all of its own tasks, and a second
-//! record then numbers them.
+//! # Control commands
+//! Each [`ControlCommand`] is journaled as one record. Recovery restores the recent request IDs, so that duplicate
+//! requests are detected. A retried task starts only after its sink has dropped the old result. Added values wait until
+//! the job has read all of its own input, and a second record then assigns their task indexes.
 
 #![forbid(unsafe_code)]
 
@@ -44,24 +50,27 @@ pub mod event;
 mod id;
 pub mod journal;
 mod manager;
-mod pace;
 pub mod policy;
-mod room;
-pub mod saved;
-pub mod session_state;
+mod resources;
+pub mod saved_state;
 mod state;
 mod status;
+mod task_durations;
 mod worker;
+pub mod worker_session;
 
 pub use backpressure::Backpressure;
-pub use config::{Config, Halt, HaltWhy, LoadLimit};
-pub use control::{Control, Controls, RequestId};
-pub use effect::{Effect, End, Kept, Record, Report, TaskEnd, Verdict};
+pub use config::{HaltCondition, HaltPolicy, LoadLimit, ManagerConfig};
+pub use control::{ControlCommand, ControlState, RequestId};
+pub use effect::{
+    AcceptedResult, BatchCompletion, FinishReason, ManagerEffect, ManagerRecord, ManagerReport, TaskOutcome,
+};
 pub use event::{
-    Allocation, Capacity, Condition, Dependency, Event, HostId, JobSpec, Request, Rerun, Serves, WorkerId,
+    Allocation, HostId, JobDependency, JobSpec, LabelConstraint, ManagerEvent, RerunPolicy, ResourceRequest,
+    ServiceSpec, WorkerCapacity, WorkerId,
 };
 pub use manager::{LeaseWait, Manager, ReplicaView, WorkerView};
-pub use pace::MAX_DEPTH;
-pub use saved::Saved;
-pub use status::{Counts, Lifecycle};
-pub use worker::Health;
+pub use saved_state::SavedState;
+pub use status::{TaskCounts, TaskLifecycle};
+pub use task_durations::MAX_QUEUE_DEPTH;
+pub use worker::WorkerHealth;

@@ -1,44 +1,47 @@
-//! Policies, which choose among the workers that could take a task. Another policy is one more kind, with its name and its rank.
+//! Placement policies, which choose among the workers that can run a task.
+//!
+//! To add a policy, add a variant and define its name and its rank.
 
 use serde::{Deserialize, Serialize};
 
 use crate::worker::Worker;
 
-/// Number of bits behind the point of a share.
-pub(crate) const SHARE_BITS: u32 = 32;
+/// Number of fractional bits in a fixed-point ratio.
+pub(crate) const RATIO_FRACTION_BITS: u32 = 32;
 
-/// Place of a worker in the order of a policy. The lowest comes first.
+/// The sort key that a policy assigns to a worker. The lowest rank is preferred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Rank(u64, u64);
+pub(crate) struct WorkerRank(u64, u64);
 
-impl Rank {
+impl WorkerRank {
     pub(crate) const MIN: Self = Self(0, 0);
 }
 
-/// Returns `part` of `whole` as a fixed-point number, with [`SHARE_BITS`] bits behind the point.
-pub(crate) fn share(part: u32, whole: u32) -> u64 {
-    (u64::from(part) << SHARE_BITS) / u64::from(whole)
+/// Returns `numerator / denominator` with [`RATIO_FRACTION_BITS`] fractional bits.
+pub(crate) fn fixed_point_ratio(numerator: u32, denominator: u32) -> u64 {
+    (u64::from(numerator) << RATIO_FRACTION_BITS) / u64::from(denominator)
 }
 
-/// Order in which workers with a free slot are asked: the first that can take a task gets it. Where no slot is free, the shortest queue
-/// is asked first, whatever the policy.
+/// The order in which workers with a free slot are considered for a task. The first suitable worker gets the task.
+///
+/// If no slot is free, all policies prefer the worker with the shortest queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub enum PolicyKind {
+pub enum PlacementPolicy {
     /// Each worker in turn.
     RoundRobin,
-    /// The worker with the smallest share of its slots taken; among equals the larger.
+    /// The worker with the smallest fraction of its slots in use. Ties go to the worker with more slots.
     #[default]
     LeastLoaded,
-    /// The worker with the fewest free cores, then the least free memory. One worker is filled before the next begins, so
-    /// that large requests find an empty one.
+    /// The worker with the fewest free cores, then the least free memory. Filling one worker at a time keeps the others
+    /// empty for large requests.
     BinPacking,
 }
 
-impl PolicyKind {
+impl PlacementPolicy {
     /// All policies.
     pub const ALL: [Self; 3] = [Self::LeastLoaded, Self::RoundRobin, Self::BinPacking];
 
-    /// Returns the name that people write.
+    /// Returns the policy's name in configuration files and options.
     pub fn name(self) -> &'static str {
         match self {
             Self::RoundRobin => "round-robin",
@@ -47,22 +50,26 @@ impl PolicyKind {
         }
     }
 
-    /// Returns the policy with that name.
-    pub fn find(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|kind| kind.name() == name)
+    /// Looks up a policy by name.
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|policy| policy.name() == name)
     }
 
-    /// Returns the rank of a worker with a free slot. It depends on that worker alone, so that thousands can be kept in
-    /// order. Among equals the one that joined first comes first.
-    pub(crate) fn rank(self, worker: &Worker) -> Rank {
+    /// Returns the rank of a worker with a free slot. Ties go to the worker that joined first.
+    ///
+    /// The rank does not depend on other workers, so thousands of workers can be kept sorted incrementally.
+    pub(crate) fn rank(self, worker: &Worker) -> WorkerRank {
         match self {
-            // Workers that take turns are equals: the roster knows whose turn it is.
-            Self::RoundRobin => Rank::MIN,
-            // The larger worker has more room at equal shares.
-            Self::LeastLoaded => Rank(share(worker.held(), worker.room), u64::from(u32::MAX - worker.room)),
+            // All workers rank equally. The worker table tracks whose turn it is.
+            Self::RoundRobin => WorkerRank::MIN,
+            // At equal utilization, the larger worker has more free slots.
+            Self::LeastLoaded => WorkerRank(
+                fixed_point_ratio(worker.assigned_count(), worker.usable_slots),
+                u64::from(u32::MAX - worker.usable_slots),
+            ),
             Self::BinPacking => {
-                let cores_left = worker.capacity.most_cores().saturating_sub(worker.used.cores);
-                Rank(cores_left.into(), worker.capacity.memory_bytes.saturating_sub(worker.used.memory_bytes))
+                let free_cores = worker.capacity.usable_cores().saturating_sub(worker.usage.cores);
+                WorkerRank(free_cores.into(), worker.capacity.memory_bytes.saturating_sub(worker.usage.memory_bytes))
             }
         }
     }

@@ -1,34 +1,34 @@
-//! Task states as the user sees them.
+//! User-facing task states and counts.
 
 use serde::{Deserialize, Serialize};
 
-/// State of a task.
+/// The user-facing state of a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Lifecycle {
-    /// Waits for a worker.
+pub enum TaskLifecycle {
+    /// Waiting to be assigned to a worker.
     Pending,
-    /// Given to a worker; hasn't begun.
+    /// Assigned to a worker, but not started yet.
     Scheduled,
-    /// Runs.
+    /// Running on a worker.
     Running,
-    /// Has run well, and its result counts.
+    /// Succeeded, and the result was accepted.
     Completed,
-    /// Has failed and isn't tried again.
+    /// Failed, with no retries left.
     Failed,
-    /// Will not run.
+    /// Stopped or skipped before it could finish.
     Cancelled,
 }
 
-/// Number of tasks in each state, and of all tasks so far.
+/// The number of tasks in each state, and their current total.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[expect(missing_docs, reason = "a field without a comment is what it is called")]
-pub struct Counts {
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
+pub struct TaskCounts {
     pub total: u64,
     pub scheduled: u64,
     pub running: u64,
     pub completed: u64,
     pub failed: u64,
     pub cancelled: u64,
-    /// True if more tasks may come.
+    /// Whether more tasks may be added.
     pub is_growing: bool,
 }

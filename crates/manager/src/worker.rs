@@ -1,26 +1,26 @@
-//! Workers and their attempts as the manager sees them.
+//! The manager's view of a worker and its attempts.
 
 use titan_collections::SortedSet;
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::time::Timestamp;
 
-use crate::event::{Capacity, HostId, Request, WorkerId};
-use crate::room::{GPU_UNITS, Used};
+use crate::event::{HostId, ResourceRequest, WorkerCapacity, WorkerId};
+use crate::resources::{ResourceUsage, UNITS_PER_GPU};
 
-/// Most attempts that a worker holds beyond its slots, unless it has more slots than this. The limit keeps two things within their own
-/// bounds: the list of attempts that an agent reports when another titan takes over, and the messages that wait to be sent.
-const MOST_QUEUED: u32 = 8_192;
+/// Maximum number of queued attempts on a worker, unless it has more slots than this. The limit bounds both the send
+/// buffer and the list of attempts that an agent reports after a takeover.
+const MAX_QUEUED_ATTEMPTS: u32 = 8_192;
 
-/// Health of a worker. Only a HEALTHY one gets new work.
+/// The health of a worker. Only HEALTHY workers get new tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Health {
-    /// The worker was heard from lately.
+pub enum WorkerHealth {
+    /// The worker was in contact recently.
     Healthy,
-    /// The worker has been silent for too long.
+    /// The worker has been unresponsive for too long.
     Unhealthy,
 }
 
-/// The stages of a worker's silence. Any sign of life ends it.
+/// The stages that an unresponsive worker passes through. Any contact makes it healthy again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Liveness {
     Healthy,
@@ -29,53 +29,54 @@ pub(crate) enum Liveness {
     Absent,
 }
 
-/// One running agent.
+/// A connected agent.
 #[derive(Debug)]
 pub(crate) struct Worker {
     pub(crate) host: HostId,
-    pub(crate) capacity: Capacity,
-    /// Number of tasks for which it has room at once: its slots, or fewer.
-    pub(crate) room: u32,
+    pub(crate) capacity: WorkerCapacity,
+    /// Number of tasks that the worker can currently run at once. A resource shortage can reduce it below the
+    /// configured slots.
+    pub(crate) usable_slots: u32,
     pub(crate) liveness: Liveness,
-    pub(crate) last_heard: Timestamp,
-    /// Every attempt that it may hold, cancelled ones included.
+    pub(crate) last_seen: Timestamp,
+    /// All attempts that the worker may still hold, including cancelled ones.
     pub(crate) attempts: SortedSet<AttemptId>,
-    /// Number of these attempts that were asked back and for which no answer has come.
-    pub(crate) recalled: u32,
-    /// Resources that these attempts take.
-    pub(crate) used: Used,
-    /// Load that it reported last.
-    pub(crate) load: Option<Load>,
-    /// The number of GPUs that other processes occupy, and which processes those are.
+    /// Number of recall requests that the worker has not answered yet.
+    pub(crate) pending_recalls: u32,
+    /// Resources that the attempts use.
+    pub(crate) usage: ResourceUsage,
+    /// The most recently reported load.
+    pub(crate) load: Option<WorkerLoad>,
+    /// The number of GPUs that foreign processes occupy, and a description of those processes.
     pub(crate) occupied_gpus: (u32, String),
-    /// Jobs that have been described to it.
-    pub(crate) jobs: SortedSet<JobId>,
-    /// End of a lent worker.
-    pub(crate) until: Option<Timestamp>,
+    /// Jobs whose definitions have been sent to the worker.
+    pub(crate) known_jobs: SortedSet<JobId>,
+    /// Expiry time of the worker's allocation, if it has a time limit.
+    pub(crate) expires_at: Option<Timestamp>,
 }
 
 /// Load that a worker reports.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Load {
+pub(crate) struct WorkerLoad {
     pub(crate) load_hundredths: u32,
     pub(crate) free_memory_bytes: u64,
 }
 
 impl Worker {
-    pub(crate) fn new(host: HostId, capacity: Capacity, now: Timestamp) -> Self {
+    pub(crate) fn new(host: HostId, capacity: WorkerCapacity, now: Timestamp) -> Self {
         Self {
             host,
-            room: capacity.slots,
-            until: capacity.loan.as_ref().and_then(|loan| Some(now + loan.left?)),
+            usable_slots: capacity.slots,
+            expires_at: capacity.allocation.as_ref().and_then(|allocation| Some(now + allocation.remaining_time?)),
             capacity,
             liveness: Liveness::Healthy,
-            last_heard: now,
+            last_seen: now,
             attempts: SortedSet::new(),
-            recalled: 0,
-            used: Used::default(),
+            pending_recalls: 0,
+            usage: ResourceUsage::default(),
             load: None,
             occupied_gpus: (0, String::new()),
-            jobs: SortedSet::new(),
+            known_jobs: SortedSet::new(),
         }
     }
 
@@ -83,99 +84,104 @@ impl Worker {
         self.liveness == Liveness::Healthy
     }
 
-    /// Returns the number of its attempts, without those that take no slot.
-    pub(crate) fn held(&self) -> u32 {
-        self.attempts.len() as u32 - self.used.beside
+    /// Returns the number of assigned attempts that need a slot, whether running or queued.
+    pub(crate) fn assigned_count(&self) -> u32 {
+        self.attempts.len() as u32 - self.usage.slotless_attempts
     }
 
     pub(crate) fn free_slots(&self) -> u32 {
-        self.room.saturating_sub(self.held())
+        self.usable_slots.saturating_sub(self.assigned_count())
     }
 
-    /// Returns the number of attempts beyond those that it has room for.
-    pub(crate) fn queued(&self) -> u32 {
-        self.held().saturating_sub(self.room)
+    /// Returns the number of attempts in excess of the usable slots.
+    pub(crate) fn queue_len(&self) -> u32 {
+        self.assigned_count().saturating_sub(self.usable_slots)
     }
 
-    /// Returns the number of attempts in its queue that weren't asked back.
-    pub(crate) fn left_in_queue(&self) -> u32 {
-        self.queued().saturating_sub(self.recalled)
+    /// Returns the number of queued attempts that are not being recalled.
+    pub(crate) fn unrecalled_queue_len(&self) -> u32 {
+        self.queue_len().saturating_sub(self.pending_recalls)
     }
 
     pub(crate) fn slot_bytes(&self) -> u64 {
         self.capacity.memory_bytes / u64::from(self.capacity.slots)
     }
 
-    /// Returns true if it may hold another attempt. Beyond its slots it may hold the least of three numbers: `beyond`,
-    /// `depth` for each slot, and [`MOST_QUEUED`] (or one for each slot, if that is more).
-    pub(crate) fn has_place(&self, beyond: u32, depth: u32) -> bool {
-        let slots = self.room;
-        let most = slots.saturating_mul(depth).min(MOST_QUEUED.max(slots));
-        self.held() < slots + beyond.min(most)
+    /// Returns true if the worker has a free slot or space in its queue.
+    ///
+    /// The queue is limited by `max_queued`, by `max_queued_per_slot`, and by the larger of [`MAX_QUEUED_ATTEMPTS`] and
+    /// the number of slots.
+    pub(crate) fn can_accept_attempt(&self, max_queued: u32, max_queued_per_slot: u32) -> bool {
+        let slots = self.usable_slots;
+        let queue_limit = slots.saturating_mul(max_queued_per_slot).min(MAX_QUEUED_ATTEMPTS.max(slots));
+        self.assigned_count() < slots + max_queued.min(queue_limit)
     }
 
-    /// Returns true if everything that is asked for beside a slot is free at the moment.
-    pub(crate) fn has_free(&self, request: &Request) -> bool {
-        let used = &self.used;
+    /// Returns true if the requested resources are currently free. Slots are not checked.
+    pub(crate) fn has_free_resources(&self, request: &ResourceRequest) -> bool {
+        let usage = &self.usage;
         let capacity = &self.capacity;
-        let has_cores = request.cpus == 0 || used.cores.saturating_add(request.cpus) <= capacity.most_cores();
-        let has = |name: &str, number: u32| number == 0 || used.of(name).saturating_add(number) <= capacity.of(name);
+        let has_cores = request.cpus == 0 || usage.cores.saturating_add(request.cpus) <= capacity.usable_cores();
+        let has_resource = |name: &str, quantity: u32| {
+            quantity == 0 || usage.resource_quantity(name).saturating_add(quantity) <= capacity.resource_quantity(name)
+        };
         has_cores
             && self.has_free_gpus(request)
-            && used.memory_bytes.saturating_add(request.memory_bytes) <= capacity.memory_bytes
-            && request.resources.iter().all(|(name, &number)| has(name, number))
+            && usage.memory_bytes.saturating_add(request.memory_bytes) <= capacity.memory_bytes
+            && request.resources.iter().all(|(name, &quantity)| has_resource(name, quantity))
     }
 
-    pub(crate) fn has_free_gpus(&self, request: &Request) -> bool {
-        let available = self.capacity.gpus.unwrap_or(0).saturating_sub(self.occupied_gpus.0);
-        request.gpu_thousandths == 0 || self.used.gpu_units + request.gpu_units() <= GPU_UNITS * u64::from(available)
+    pub(crate) fn has_free_gpus(&self, request: &ResourceRequest) -> bool {
+        let available_gpus = self.capacity.gpus.unwrap_or(0).saturating_sub(self.occupied_gpus.0);
+        request.gpu_thousandths == 0
+            || self.usage.gpu_units + request.gpu_units() <= UNITS_PER_GPU * u64::from(available_gpus)
     }
 
-    /// Returns true if a task with that request may be queued beyond the slots. A queued task starts by itself when a
-    /// slot is free, so a slot must be all that it needs then.
-    pub(crate) fn may_queue(&self, request: &Request) -> bool {
-        !request.is_large() && (request.cpus == 0 || self.used.large == 0)
+    /// Returns true if a task with this request may be queued on the worker. The agent starts a queued task as soon as
+    /// a slot is free, so a slot must be all that the task needs.
+    pub(crate) fn may_queue(&self, request: &ResourceRequest) -> bool {
+        !request.is_large() && (request.cpus == 0 || self.usage.large_attempts == 0)
     }
 
-    /// Returns the cores and the memory that are missing at the moment.
-    pub(crate) fn missing(&self, request: &Request) -> (u32, u64) {
-        let cores = self.used.cores.saturating_add(request.cpus).saturating_sub(self.capacity.most_cores());
+    /// Returns the additional cores and bytes of memory that the worker would need to run the request now.
+    pub(crate) fn shortfall(&self, request: &ResourceRequest) -> (u32, u64) {
+        let cores = self.usage.cores.saturating_add(request.cpus).saturating_sub(self.capacity.usable_cores());
         let memory_bytes =
-            self.used.memory_bytes.saturating_add(request.memory_bytes).saturating_sub(self.capacity.memory_bytes);
+            self.usage.memory_bytes.saturating_add(request.memory_bytes).saturating_sub(self.capacity.memory_bytes);
         (cores, memory_bytes)
     }
 }
 
-/// One try at a task that a worker may hold.
+/// An attempt that is assigned to a worker.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Attempt {
+pub(crate) struct AssignedAttempt {
     pub(crate) task: TaskId,
     pub(crate) worker: WorkerId,
-    pub(crate) phase: Phase,
-    /// Time at which its worker said that it runs.
-    pub(crate) since: Option<Timestamp>,
-    /// True if it takes no resources of its worker. This is an attempt of an earlier manager that has ended, and of
-    /// which only the outcome is missing.
-    pub(crate) has_ended: bool,
+    pub(crate) phase: AttemptPhase,
+    /// Time at which the worker reported the attempt as started.
+    pub(crate) started_at: Option<Timestamp>,
+    /// Whether this is an adopted attempt that has already exited, so that only its outcome is outstanding. It uses
+    /// none of the worker's resources.
+    pub(crate) has_exited: bool,
 }
 
-/// State of an attempt, as far as the manager has heard.
+/// The last known state of an attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Phase {
+pub(crate) enum AttemptPhase {
     /// The attempt was sent to its worker.
     Scheduled,
-    /// The attempt was asked back, and the answer hasn't come.
+    /// The attempt is being recalled, and the worker has not answered yet.
     Recalling,
-    /// Its worker says that it runs.
+    /// The worker has reported the attempt as started.
     Running,
-    /// An attempt of an earlier manager that was told to stop or has ended. Its worker will report the outcome.
+    /// The attempt was adopted while it was being stopped or after it had exited. The worker will report the outcome.
     Stopping,
-    /// The attempt doesn't count for its task any more, and its worker has been told to stop it.
+    /// The attempt is being cancelled, and its outcome will be ignored.
     Cancelling,
 }
 
-impl Phase {
-    /// Returns true if the attempt's outcome counts.
+impl AttemptPhase {
+    /// Returns true if the attempt's outcome can still affect its task.
     pub(crate) fn is_live(self) -> bool {
         self != Self::Cancelling
     }

@@ -1,36 +1,38 @@
-//! The user's base directories. They follow the XDG specification on every system, as is usual for command-line tools on macOS.
+//! The user's base directories.
+//!
+//! These follow the XDG specification on every system, including macOS, where command-line tools usually do the same.
 
 use std::path::PathBuf;
 
 /// Returns `$XDG_CACHE_HOME`, or `~/.cache`.
 pub fn cache() -> Option<PathBuf> {
-    base("XDG_CACHE_HOME", ".cache")
+    from_env_or_home("XDG_CACHE_HOME", ".cache")
 }
 
 /// Returns `$XDG_CONFIG_HOME`, or `~/.config`.
 pub fn config() -> Option<PathBuf> {
-    base("XDG_CONFIG_HOME", ".config")
+    from_env_or_home("XDG_CONFIG_HOME", ".config")
 }
 
 /// Returns `$XDG_DATA_HOME`, or `~/.local/share`.
 pub fn data() -> Option<PathBuf> {
-    base("XDG_DATA_HOME", ".local/share")
+    from_env_or_home("XDG_DATA_HOME", ".local/share")
 }
 
 /// Returns `$XDG_STATE_HOME`, or `~/.local/state`.
 pub fn state() -> Option<PathBuf> {
-    base("XDG_STATE_HOME", ".local/state")
+    from_env_or_home("XDG_STATE_HOME", ".local/state")
 }
 
 /// Returns `$XDG_RUNTIME_DIR`, which has no default.
 pub fn runtime() -> Option<PathBuf> {
-    from_variable("XDG_RUNTIME_DIR")
+    from_env("XDG_RUNTIME_DIR")
 }
 
-fn base(variable: &str, below_home: &str) -> Option<PathBuf> {
-    from_variable(variable).or_else(|| Some(dirs::home_dir()?.join(below_home)))
+fn from_env_or_home(variable: &str, default_subdir: &str) -> Option<PathBuf> {
+    from_env(variable).or_else(|| Some(dirs::home_dir()?.join(default_subdir)))
 }
 
-fn from_variable(name: &str) -> Option<PathBuf> {
+fn from_env(name: &str) -> Option<PathBuf> {
     std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute())
 }

@@ -1,19 +1,20 @@
-//! The platform layer: every call that differs between operating systems.
+//! The platform layer, which wraps every call that differs between operating systems.
 //!
-//! There are two implementations with the same interface. `linux` uses `/proc`, cgroups, pidfds and subreapers. `posix` needs
-//! none of them and guarantees less; it is used on macOS, and on Linux with the feature `portable`.
+//! There are two implementations of the same interface. `linux` uses `/proc`, cgroups, pidfds and subreapers. `posix`
+//! needs none of these and gives weaker guarantees. It is used on macOS, and on Linux with the `portable` feature.
 //!
 //! # Layout
-//! - Per implementation: [`cgroup`], [`cores`], [`executable`], [`fs`], [`tree`], and parts of [`machine`], [`spawn`] and [`network`].
-//! - Shared: [`descriptors`], [`directories`], [`exits`], [`signals`], [`sync`], [`timestamps`].
+//! - Per implementation: [`cgroup`], [`cores`], [`executable`], [`fs`], [`tree`], and parts of [`machine`], [`spawn`]
+//!   and [`network`].
+//! - Shared: [`child_exit`], [`descriptors`], [`directories`], [`signals`], [`sync`], [`timestamps`].
 
 #[cfg_attr(all(target_os = "linux", not(feature = "portable")), path = "linux/mod.rs")]
 #[cfg_attr(any(not(target_os = "linux"), feature = "portable"), path = "posix/mod.rs")]
 mod os;
 
+pub mod child_exit;
 pub mod descriptors;
 pub mod directories;
-pub mod exits;
 pub mod machine;
 pub mod network;
 pub mod signals;
@@ -25,51 +26,53 @@ pub mod timestamps;
 
 pub use os::{cgroup, cores, executable, fs, tree};
 
-/// Names in the directory with a program's loader and shared libraries. Its path is the program's, with an extension.
+/// File names of a library bundle: a directory next to a program that contains its dynamic loader and shared libraries.
 pub mod bundle {
-    /// The extension of the directory.
+    /// The extension that is added to the program's path to form the bundle's path.
     pub const EXTENSION: &str = "lib";
-    /// The name of the loader in it.
+    /// The file name of the dynamic loader inside the bundle.
     pub const LOADER: &str = "ld.so";
 }
 
 /// The program that opens a URL in the user's browser.
 pub const URL_OPENER: &str = if cfg!(target_vendor = "apple") { "open" } else { "xdg-open" };
 
-/// The command that installs a package, for hints.
+/// The package manager's install command, for use in error hints.
 pub const INSTALL_COMMAND: &str = if cfg!(target_vendor = "apple") { "brew install" } else { "sudo apt install" };
 
-/// Returns true if there is a desktop on which a browser can be shown.
+/// Returns true if a graphical desktop is available, so that a browser can be opened.
 pub fn has_desktop() -> bool {
     let is_set = |name: &&str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
     cfg!(target_vendor = "apple") || ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(is_set)
 }
 
-/// Where a file system keeps its data.
+/// The kind of storage that backs a file system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Medium {
+pub enum StorageMedium {
     /// tmpfs or ramfs.
     Memory,
-    /// A disk of this machine.
+    /// A disk that is attached to this machine.
     LocalDisk,
     /// A network file system, or one that is not recognized.
     Other,
 }
 
-/// How many more processes may be started. `None` means that no limit is known to be near.
+/// The number of additional processes that can be started before a limit is reached.
+///
+/// A field is `None` if the limit is unknown or too high to matter.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SpareProcesses {
-    /// Under the user's limit (`ulimit -u`).
-    pub of_user: Option<u64>,
-    /// Under the limits of this process's cgroups.
-    pub of_cgroup: Option<u64>,
+    /// Headroom under the per-user limit (`ulimit -u`).
+    pub under_user_limit: Option<u64>,
+    /// Headroom under the `pids.max` limits of this process's cgroups.
+    pub under_cgroup_limit: Option<u64>,
 }
 
-/// Whose memory had run out when the kernel killed a process.
+/// The level at which memory ran out when the OOM killer killed a process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Exhausted {
-    /// The task's: it used more than its limit.
+pub enum OomScope {
+    /// The task exceeded its own memory limit.
     Task,
-    /// The machine's, or that of a cgroup above the agent.
+    /// The machine, or a cgroup that contains the agent, ran out of memory.
     Machine,
 }

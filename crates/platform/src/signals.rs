@@ -10,9 +10,11 @@ use std::ptr;
 use rustix::process::Signal;
 
 /// The signals that a terminal sends to its foreground process group to terminate it.
-const FROM_TERMINAL: [c_int; 3] = [libc::SIGHUP, libc::SIGINT, libc::SIGQUIT];
+const TERMINAL_SIGNALS: [c_int; 3] = [libc::SIGHUP, libc::SIGINT, libc::SIGQUIT];
 
-/// Returns the signal that has this number on Linux. Batches and messages use those numbers on every system.
+/// Converts a Linux signal number to this system's signal.
+///
+/// Batch specifications and protocol messages use Linux numbers on every system.
 pub fn from_linux_number(number: i32) -> Option<Signal> {
     match number {
         10 => Some(Signal::USR1),
@@ -22,11 +24,12 @@ pub fn from_linux_number(number: i32) -> Option<Signal> {
     }
 }
 
-/// Returns true if this process ignores a signal, as it does under `nohup`.
+/// Returns true if this process ignores `signal`, such as SIGHUP under `nohup`.
 pub fn is_ignored(signal: c_int) -> bool {
     let mut action = MaybeUninit::<libc::sigaction>::zeroed();
     #[expect(unsafe_code, reason = "neither std nor rustix wraps sigaction")]
-    // SAFETY: without a new action, the call only writes the current one. All zeros are a valid action too.
+    // SAFETY: with a null new action, the call only writes the current action to `action`. If the call fails, the
+    // zeroed value is still a valid `sigaction`.
     unsafe {
         libc::sigaction(signal, ptr::null(), action.as_mut_ptr()) == 0
             && action.assume_init().sa_sigaction == libc::SIG_IGN
@@ -42,16 +45,17 @@ pub fn start_new_session(command: &mut Command) {
     }
 }
 
-/// Lets a command use the terminal, but survive Ctrl-C and a hangup. Its children inherit that.
-pub fn shield_from_terminal(command: &mut Command) {
+/// Makes a command and its children ignore SIGHUP, SIGINT and SIGQUIT. The command can still use the terminal.
+pub fn ignore_terminal_signals(command: &mut Command) {
     #[expect(unsafe_code, reason = "std cannot set a child's signal mask")]
     // SAFETY: all calls are async-signal-safe, and the set is initialized before it is used.
     unsafe {
-        // A password prompt installs its own handlers, so the signals are blocked. A shell may unblock them, so they are ignored too.
+        // The signals are both blocked and ignored. A password prompt installs its own handlers, which defeats ignoring
+        // them, and a shell may reset the mask, which defeats blocking them.
         command.pre_exec(|| {
             let mut set = MaybeUninit::<libc::sigset_t>::uninit();
             libc::sigemptyset(set.as_mut_ptr());
-            for signal in FROM_TERMINAL {
+            for signal in TERMINAL_SIGNALS {
                 libc::signal(signal, libc::SIG_IGN);
                 libc::sigaddset(set.as_mut_ptr(), signal);
             }
@@ -61,27 +65,27 @@ pub fn shield_from_terminal(command: &mut Command) {
     }
 }
 
-/// Blocks all signals on this thread until it is dropped.
-pub(crate) struct AllBlocked(libc::sigset_t);
+/// Blocks all signals on the current thread, and restores the previous mask when dropped.
+pub(crate) struct SignalMaskGuard(libc::sigset_t);
 
-impl AllBlocked {
-    pub(crate) fn new() -> Self {
-        let mut all = MaybeUninit::uninit();
-        let mut before = MaybeUninit::zeroed();
+impl SignalMaskGuard {
+    pub(crate) fn block_all() -> Self {
+        let mut full_set = MaybeUninit::uninit();
+        let mut previous_mask = MaybeUninit::zeroed();
         #[expect(unsafe_code, reason = "neither std nor rustix sets a thread's signal mask")]
         // SAFETY: both pointers are valid for a signal set, and each call initializes one.
         unsafe {
-            libc::sigfillset(all.as_mut_ptr());
-            libc::pthread_sigmask(libc::SIG_SETMASK, all.as_ptr(), before.as_mut_ptr());
-            Self(before.assume_init())
+            libc::sigfillset(full_set.as_mut_ptr());
+            libc::pthread_sigmask(libc::SIG_SETMASK, full_set.as_ptr(), previous_mask.as_mut_ptr());
+            Self(previous_mask.assume_init())
         }
     }
 }
 
-impl Drop for AllBlocked {
+impl Drop for SignalMaskGuard {
     fn drop(&mut self) {
         #[expect(unsafe_code, reason = "neither std nor rustix sets a thread's signal mask")]
-        // SAFETY: the set comes from the system.
+        // SAFETY: `pthread_sigmask` initialized the set in `block_all`.
         unsafe {
             libc::pthread_sigmask(libc::SIG_SETMASK, &raw const self.0, ptr::null_mut());
         }

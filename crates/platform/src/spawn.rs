@@ -1,5 +1,7 @@
-//! Starts a task's process. std's `Command` is not used, because it rebuilds the environment for each process, and needs a full
-//! `fork` to set a limit.
+//! Spawns task processes.
+//!
+//! This module replaces `std::process::Command`, which rebuilds the environment for each process and needs a full
+//! `fork` to set a resource limit.
 
 use std::borrow::Cow;
 use std::ffi::{CStr, CString, OsStr, c_char};
@@ -17,227 +19,235 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Rlimit};
 
-use crate::os::spawn::{Reaper, start};
+use crate::os::spawn::{Reaper, spawn_child};
 
-/// The unit of `ru_maxrss`.
+/// The size of the unit in which `ru_maxrss` is reported: bytes on macOS, and KiB on Linux.
 const MAX_RSS_UNIT_BYTES: u64 = if cfg!(target_vendor = "apple") { 1 } else { 1 << 10 };
 
-type Pipe = (PipeReader, PipeWriter);
+type PipeEnds = (PipeReader, PipeWriter);
 
-/// A program, ready to be spawned.
+/// A program to spawn, with its arguments, environment and process settings.
 #[derive(Debug)]
-pub struct Program<'e> {
-    /// Path of its file.
+pub struct ProgramSpec<'e> {
+    /// The path of the executable.
     pub path: CString,
-    /// Its name, then its arguments.
-    pub words: Vec<CString>,
-    /// Its environment, as `NAME=value`.
+    /// The argument list, starting with `argv[0]`.
+    pub args: Vec<CString>,
+    /// The complete environment, as `NAME=value` entries.
     pub environment: Vec<Cow<'e, CStr>>,
-    /// Folder that it runs in. None: this process's own.
-    pub folder: Option<CString>,
-    /// File that it reads. None: nothing.
+    /// The working directory, or `None` to inherit it.
+    pub working_dir: Option<CString>,
+    /// The file to use as stdin, or `None` for `/dev/null`.
     pub stdin: Option<File>,
-    /// Destinations of its stdout and its stderr.
-    pub writes: [Goes; 2],
-    /// Limit of open files. None: this process's own.
-    pub open_files: Option<Rlimit>,
-    /// The amount by which its niceness exceeds that of this process. A negative one is ignored without the privilege.
-    pub nice: i32,
-    /// The `cgroup.procs` of the cgroup that it is to join, open for writing.
-    pub cgroup: Option<File>,
+    /// The destinations of stdout and stderr, in that order.
+    pub outputs: [Redirect; 2],
+    /// The limit on open files (`RLIMIT_NOFILE`), or `None` to inherit it.
+    pub open_file_limit: Option<Rlimit>,
+    /// The value to add to the inherited niceness. A negative value is ignored unless this process is privileged.
+    pub nice_increment: i32,
+    /// The `cgroup.procs` file of the cgroup to join, opened for writing.
+    pub cgroup_procs: Option<File>,
 }
 
-/// Destination of what a process writes.
+/// The destination of a child's stdout or stderr.
 #[derive(Debug)]
-pub enum Goes {
-    /// To `/dev/null`.
-    Nowhere,
-    /// Into a pipe, to be read.
-    Captured,
-    /// To a file.
-    To(File),
+pub enum Redirect {
+    /// Discards the output by writing it to `/dev/null`.
+    Null,
+    /// Captures the output in a pipe. See [`SpawnedProcess::pipes`].
+    Pipe,
+    /// Writes the output to a file.
+    File(File),
 }
 
-/// Reason why there is no process.
+/// The step at which spawning a process failed.
 #[derive(Debug)]
 pub enum SpawnError {
-    /// The process couldn't be made.
-    Process(io::Error),
-    /// The process can't enter its folder.
-    Folder(io::Error),
-    /// The program can't be executed.
-    Program(io::Error),
+    /// The process could not be created or configured.
+    Setup(io::Error),
+    /// The process could not change to its working directory.
+    Chdir(io::Error),
+    /// The program could not be executed.
+    Exec(io::Error),
 }
 
 impl From<SpawnError> for io::Error {
     fn from(error: SpawnError) -> Self {
         match error {
-            SpawnError::Process(error) | SpawnError::Folder(error) | SpawnError::Program(error) => error,
+            SpawnError::Setup(error) | SpawnError::Chdir(error) | SpawnError::Exec(error) => error,
         }
     }
 }
 
-impl Program<'_> {
-    /// Starts the program with a process group of its own, no signal blocked, and SIGPIPE as it is by default.
-    pub fn spawn(&self) -> Result<Process, SpawnError> {
-        let (streams, pipes) = self.streams().map_err(SpawnError::Process)?;
-        let open_files = self.open_files.as_ref().map(|limit| libc::rlimit {
+impl ProgramSpec<'_> {
+    /// Spawns the program in a new process group, with an empty signal mask and the default action for SIGPIPE.
+    pub fn spawn(&self) -> Result<SpawnedProcess, SpawnError> {
+        let (stdio_fds, pipes) = self.open_stdio().map_err(SpawnError::Setup)?;
+        let open_file_limit = self.open_file_limit.as_ref().map(|limit| libc::rlimit {
             rlim_cur: limit.current.unwrap_or(libc::RLIM_INFINITY),
             rlim_max: limit.maximum.unwrap_or(libc::RLIM_INFINITY),
         });
-        let own_priority = (self.nice != 0).then(|| rustix::process::getpriority_process(None).unwrap_or(0));
-        let prepared = Prepared {
+        let parent_priority =
+            (self.nice_increment != 0).then(|| rustix::process::getpriority_process(None).unwrap_or(0));
+        let prepared = PreparedExec {
             program: self,
-            words: pointers(self.words.iter().map(CString::as_c_str)),
-            environment: pointers(self.environment.iter().map(AsRef::as_ref)),
-            streams,
-            open_files,
-            priority: own_priority.map(|own| own.saturating_add(self.nice)),
+            args: to_pointer_array(self.args.iter().map(CString::as_c_str)),
+            environment: to_pointer_array(self.environment.iter().map(AsRef::as_ref)),
+            stdio_fds,
+            open_file_limit,
+            priority: parent_priority.map(|priority| priority.saturating_add(self.nice_increment)),
         };
-        debug_assert!(streams.iter().all(|stream| *stream > 2), "{streams:?}");
-        let process = start(&prepared)?;
-        // The ends that became the process's own are closed here.
-        Ok(Process { pipes: pipes.map(|pipe| pipe.map(|(reader, _)| OwnedFd::from(reader).into())), ..process })
+        debug_assert!(stdio_fds.iter().all(|fd| *fd > 2), "{stdio_fds:?}");
+        let process = spawn_child(&prepared)?;
+        // Drop the write ends of the pipes, so that only the child holds them.
+        Ok(SpawnedProcess { pipes: pipes.map(|pipe| pipe.map(|(reader, _)| OwnedFd::from(reader).into())), ..process })
     }
 
-    /// Returns the program with an environment of its own, which outlives the one that it was built with. It reads nothing.
-    pub fn into_owned(self) -> Program<'static> {
+    /// Copies the borrowed environment entries into the spec. The result has no `stdin` and no `cgroup_procs`.
+    pub fn into_owned(self) -> ProgramSpec<'static> {
         let environment = self.environment.into_iter().map(|entry| Cow::Owned(entry.into_owned())).collect();
-        Program { environment, stdin: None, cgroup: None, ..self }
+        ProgramSpec { environment, stdin: None, cgroup_procs: None, ..self }
     }
 
-    /// Returns the path of the program's file, as this process can look at it.
-    pub fn file(&self) -> PathBuf {
-        let [folder, path] = [self.folder.as_deref().unwrap_or_default(), &self.path].map(CStr::to_bytes);
-        Path::new(OsStr::from_bytes(folder)).join(OsStr::from_bytes(path))
+    /// Returns the path of the executable, resolved against the child's working directory.
+    pub fn resolved_path(&self) -> PathBuf {
+        let [working_dir, path] = [self.working_dir.as_deref().unwrap_or_default(), &self.path].map(CStr::to_bytes);
+        Path::new(OsStr::from_bytes(working_dir)).join(OsStr::from_bytes(path))
     }
 
-    /// Returns the descriptors that become the process's stdin, stdout and stderr, and the pipes that the last two lead to.
-    fn streams(&self) -> io::Result<([RawFd; 3], [Option<Pipe>; 2])> {
-        let pipe = |goes: &Goes| matches!(goes, Goes::Captured).then(io::pipe).transpose();
-        let [stdout, stderr] = self.writes.each_ref().map(pipe);
+    /// Returns the descriptors for the child's stdin, stdout and stderr, and the pipes that capture stdout and stderr.
+    fn open_stdio(&self) -> io::Result<([RawFd; 3], [Option<PipeEnds>; 2])> {
+        let open_pipe = |redirect: &Redirect| matches!(redirect, Redirect::Pipe).then(io::pipe).transpose();
+        let [stdout, stderr] = self.outputs.each_ref().map(open_pipe);
         let pipes = [stdout?, stderr?];
-        let written = |number: usize| match (&self.writes[number], &pipes[number]) {
-            (Goes::To(file), _) => Ok(file.as_raw_fd()),
+        let output_fd = |index: usize| match (&self.outputs[index], &pipes[index]) {
+            (Redirect::File(file), _) => Ok(file.as_raw_fd()),
             (_, Some((_, writer))) => Ok(writer.as_raw_fd()),
-            (_, None) => nothing(true),
+            (_, None) => dev_null(true),
         };
-        let stdin = self.stdin.as_ref().map_or_else(|| nothing(false), |file| Ok(file.as_raw_fd()))?;
-        Ok(([stdin, written(0)?, written(1)?], pipes))
+        let stdin = self.stdin.as_ref().map_or_else(|| dev_null(false), |file| Ok(file.as_raw_fd()))?;
+        Ok(([stdin, output_fd(0)?, output_fd(1)?], pipes))
     }
 }
 
-/// Returns `/dev/null`. It is opened once for all processes that read from it, and once for all that write to it.
-fn nothing(is_written: bool) -> io::Result<RawFd> {
-    static NOTHING: [OnceLock<File>; 2] = [const { OnceLock::new() }; 2];
-    let nothing = &NOTHING[usize::from(is_written)];
-    if nothing.get().is_none() {
-        let _ = nothing.set(File::options().read(!is_written).write(is_written).open("/dev/null")?);
+/// Returns a write-only or read-only descriptor for `/dev/null`. Each of the two is opened once and shared by all
+/// children.
+fn dev_null(is_writable: bool) -> io::Result<RawFd> {
+    static DEV_NULL: [OnceLock<File>; 2] = [const { OnceLock::new() }; 2];
+    let cell = &DEV_NULL[usize::from(is_writable)];
+    if cell.get().is_none() {
+        let _ = cell.set(File::options().read(!is_writable).write(is_writable).open("/dev/null")?);
     }
-    Ok(nothing.get().expect("it was set").as_raw_fd())
+    Ok(cell.get().expect("the cell was initialized above").as_raw_fd())
 }
 
-/// A process, until it is waited for.
+/// A child process that was started by [`ProgramSpec::spawn`].
 #[derive(Debug)]
-pub struct Process {
-    /// Its ID, which is also that of its process group.
+pub struct SpawnedProcess {
+    /// The process ID, which is also the ID of the process group.
     pub pid: Pid,
-    /// Descriptor that becomes readable when the process has exited.
-    pub exited: OwnedFd,
-    /// Its stdout and its stderr, if they are captured.
+    /// A descriptor that becomes readable when the process has exited.
+    pub exit_fd: OwnedFd,
+    /// The read ends of stdout and stderr, for the streams that use [`Redirect::Pipe`].
     pub pipes: [Option<File>; 2],
-    /// True if the process, and so everything that it starts, is in the cgroup that it was to join.
+    /// Whether the process joined the requested cgroup. If so, its descendants are in the cgroup too.
     pub is_in_cgroup: bool,
     pub(crate) reaper: Reaper,
 }
 
-/// Status with which a process has ended, and what it and the children that it waited for have used.
+/// The exit status and resource usage of a process. The usage includes the children that the process waited for.
 #[derive(Debug, Clone, Copy)]
-pub struct Used {
+pub struct ExitInfo {
     /// The exit status.
     pub status: ExitStatus,
-    /// User and system time.
-    pub cpu: Duration,
-    /// The most memory that one of them had at once, in bytes. It is at least what the agent had at the spawn,
-    /// whose memory the child shared.
+    /// The sum of user and system CPU time.
+    pub cpu_time: Duration,
+    /// The peak resident memory of the largest process.
+    ///
+    /// This is never less than the agent's resident memory at spawn time, because the child shares that memory until
+    /// `exec`.
     pub max_rss_bytes: u64,
 }
 
-impl Process {
-    /// Waits for the process's exit and reaps it: from then on its pid may be another's. Fails if somebody else has reaped it.
-    pub fn wait(&self) -> io::Result<Used> {
+impl SpawnedProcess {
+    /// Waits for the process to exit and reaps it, after which its pid can be reused.
+    ///
+    /// Fails if the process was already reaped elsewhere.
+    pub fn wait(&self) -> io::Result<ExitInfo> {
         self.reaper.reap(self.pid)
     }
 }
 
-pub(crate) fn wait(pid: Pid) -> io::Result<Used> {
+pub(crate) fn wait_with_usage(pid: Pid) -> io::Result<ExitInfo> {
     let mut status = 0;
     let mut usage = MaybeUninit::<libc::rusage>::zeroed();
     loop {
-        #[expect(unsafe_code, reason = "neither std nor rustix has a wait that tells what was used")]
-        // SAFETY: both places are valid for writes of their types.
-        let waited = unsafe { libc::wait4(pid.as_raw_pid(), &raw mut status, 0, usage.as_mut_ptr()) };
-        match waited {
+        #[expect(unsafe_code, reason = "neither std nor rustix wraps wait4")]
+        // SAFETY: both pointers are valid for writes of their types.
+        let result = unsafe { libc::wait4(pid.as_raw_pid(), &raw mut status, 0, usage.as_mut_ptr()) };
+        match result {
             -1 if io::Error::last_os_error().kind() == io::ErrorKind::Interrupted => {}
             -1 => return Err(io::Error::last_os_error()),
             _ => break,
         }
     }
-    #[expect(unsafe_code, reason = "as above")]
-    // SAFETY: it consists of numbers and was zeroed.
+    #[expect(unsafe_code, reason = "wait4 returns the usage through a pointer")]
+    // SAFETY: `rusage` contains only integers, and was zero-initialized.
     let usage = unsafe { usage.assume_init() };
-    Ok(Used {
+    Ok(ExitInfo {
         status: ExitStatus::from_raw(status),
-        cpu: duration(usage.ru_utime) + duration(usage.ru_stime),
+        cpu_time: timeval_to_duration(usage.ru_utime) + timeval_to_duration(usage.ru_stime),
         max_rss_bytes: usage.ru_maxrss.unsigned_abs() * MAX_RSS_UNIT_BYTES,
     })
 }
 
-fn duration(time: libc::timeval) -> Duration {
+fn timeval_to_duration(time: libc::timeval) -> Duration {
     Duration::from_secs(time.tv_sec.unsigned_abs()) + Duration::from_micros(time.tv_usec.try_into().unwrap_or(0))
 }
 
-/// Returns pointers to strings, with the null pointer after the last.
-fn pointers<'s>(strings: impl Iterator<Item = &'s CStr>) -> Vec<*const c_char> {
+/// Builds a null-terminated array of string pointers, as `execve` expects.
+fn to_pointer_array<'s>(strings: impl Iterator<Item = &'s CStr>) -> Vec<*const c_char> {
     strings.map(CStr::as_ptr).chain([ptr::null()]).collect()
 }
 
-/// Everything that the child needs, so that it does not have to allocate.
-pub(crate) struct Prepared<'p> {
-    pub(crate) program: &'p Program<'p>,
-    words: Vec<*const c_char>,
+/// The data that the child needs for `exec`. The parent builds it in advance, because the child must not allocate.
+pub(crate) struct PreparedExec<'p> {
+    pub(crate) program: &'p ProgramSpec<'p>,
+    args: Vec<*const c_char>,
     environment: Vec<*const c_char>,
-    /// The descriptors that become its standard streams. All are greater than 2.
-    streams: [RawFd; 3],
-    open_files: Option<libc::rlimit>,
+    /// The descriptors that become stdin, stdout and stderr. All are greater than 2.
+    stdio_fds: [RawFd; 3],
+    open_file_limit: Option<libc::rlimit>,
     priority: Option<i32>,
 }
 
-impl Prepared<'_> {
-    /// Replaces the calling process with the program, or returns the error. This is async-signal-safe: it allocates nothing,
-    /// takes no lock and cannot panic.
+impl PreparedExec<'_> {
+    /// Replaces the calling process with the program. Returns only on failure.
+    ///
+    /// This is async-signal-safe: it does not allocate, lock or panic.
     pub(crate) fn exec(&self) -> SpawnError {
         #[expect(unsafe_code, reason = "std cannot be used between fork and exec")]
-        // SAFETY: the strings come from `CStr` and end with NUL, and `pointers` ends each array with null.
+        // SAFETY: the strings come from `CStr`, so they end with NUL. `to_pointer_array` ends each array with a null
+        // pointer.
         unsafe {
-            let mut none = MaybeUninit::<libc::sigset_t>::uninit();
+            let mut empty_mask = MaybeUninit::<libc::sigset_t>::uninit();
             if let Some(priority) = self.priority {
                 libc::setpriority(libc::PRIO_PROCESS, 0, priority);
             }
             let is_set_up = libc::setpgid(0, 0) == 0
-                && (0..).zip(self.streams).all(|(number, stream)| libc::dup2(stream, number) == number)
-                && self.open_files.as_ref().is_none_or(|limit| libc::setrlimit(libc::RLIMIT_NOFILE, limit) == 0)
+                && (0..).zip(self.stdio_fds).all(|(target_fd, fd)| libc::dup2(fd, target_fd) == target_fd)
+                && self.open_file_limit.as_ref().is_none_or(|limit| libc::setrlimit(libc::RLIMIT_NOFILE, limit) == 0)
                 && libc::signal(libc::SIGPIPE, libc::SIG_DFL) != libc::SIG_ERR
-                && libc::sigemptyset(none.as_mut_ptr()) == 0
-                && libc::sigprocmask(libc::SIG_SETMASK, none.as_ptr(), ptr::null_mut()) == 0;
+                && libc::sigemptyset(empty_mask.as_mut_ptr()) == 0
+                && libc::sigprocmask(libc::SIG_SETMASK, empty_mask.as_ptr(), ptr::null_mut()) == 0;
             if !is_set_up {
-                return SpawnError::Process(io::Error::last_os_error());
+                return SpawnError::Setup(io::Error::last_os_error());
             }
-            if self.program.folder.as_ref().is_some_and(|directory| libc::chdir(directory.as_ptr()) != 0) {
-                return SpawnError::Folder(io::Error::last_os_error());
+            if self.program.working_dir.as_ref().is_some_and(|dir| libc::chdir(dir.as_ptr()) != 0) {
+                return SpawnError::Chdir(io::Error::last_os_error());
             }
-            libc::execve(self.program.path.as_ptr(), self.words.as_ptr(), self.environment.as_ptr());
-            SpawnError::Program(io::Error::last_os_error())
+            libc::execve(self.program.path.as_ptr(), self.args.as_ptr(), self.environment.as_ptr());
+            SpawnError::Exec(io::Error::last_os_error())
         }
     }
 }

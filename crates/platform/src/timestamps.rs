@@ -1,4 +1,4 @@
-//! Finds out whether a file system's timestamps reveal every write.
+//! Detects whether file timestamps can be trusted to change on every write.
 
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
@@ -10,31 +10,37 @@ use std::time::SystemTime;
 
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 
-/// The result for each device that has been probed.
-static PROBED: Mutex<Vec<(u64, bool)>> = Mutex::new(Vec::new());
+/// The probe result for each device ID.
+static PROBE_CACHE: Mutex<Vec<(u64, bool)>> = Mutex::new(Vec::new());
 
-/// Returns true if a file system is known to miss writes through `mmap`. This is for paths where no probe may be created.
+/// Returns true if the file system at `path` is known not to update timestamps on writes through `mmap`.
+///
+/// Unlike [`are_updated_by_mmap`], this creates no probe file.
 pub fn are_unreliable(path: &Path) -> bool {
-    crate::fs::medium(path) == crate::Medium::Memory
+    crate::fs::storage_medium(path) == crate::StorageMedium::Memory
 }
 
-/// Returns true if a regular file can change without a new timestamp. On any file system, that holds for a program that
-/// has already written to its mapping of the file.
+/// Returns true if a regular file's content can change without its timestamps changing.
+///
+/// This can happen on any file system if a process has mapped the file and has already written to the mapping.
 pub fn can_miss_writes(file: &Path) -> bool {
     are_unreliable(file) || crate::fs::is_in_use(file)
 }
 
-/// Returns true if a write through `mmap` changes a file's timestamps in this directory. On tmpfs, for one, it does not.
-pub fn reveal_mapped_writes(directory: &Path) -> bool {
+/// Returns true if writes through `mmap` update the timestamps of files in `directory`. On tmpfs, for example, they do
+/// not.
+///
+/// The first call for a device creates a temporary probe file.
+pub fn are_updated_by_mmap(directory: &Path) -> bool {
     let Ok(device) = fs::metadata(directory).map(|metadata| metadata.dev()) else { return false };
-    let mut probed = PROBED.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some((_, result)) = probed.iter().find(|(known, _)| *known == device) {
+    let mut cache = PROBE_CACHE.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some((_, result)) = cache.iter().find(|(cached_device, _)| *cached_device == device) {
         return *result;
     }
     let path = directory.join(format!("probe-{:x}", RandomState::new().hash_one(0)));
     let result = probe(&path);
     let _ = fs::remove_file(path);
-    result.inspect(|result| probed.push((device, *result))).unwrap_or(false)
+    result.inspect(|result| cache.push((device, *result))).unwrap_or(false)
 }
 
 #[expect(unsafe_code, reason = "the standard library cannot map files")]
@@ -42,18 +48,21 @@ fn probe(path: &Path) -> io::Result<bool> {
     let mut file = File::options().read(true).write(true).create_new(true).mode(0o600).open(path)?;
     file.write_all(&[0])?;
     file.set_modified(SystemTime::UNIX_EPOCH)?;
-    // SAFETY: the mapping covers the one byte of a private file that nothing else truncates, and is not used after munmap.
-    let before = unsafe {
+    // SAFETY: the mapping covers the single byte of a private file that no other process truncates. The mapping is not
+    // used after `munmap`.
+    let metadata_before_write = unsafe {
         let mapping = mmap(std::ptr::null_mut(), 1, ProtFlags::READ | ProtFlags::WRITE, MapFlags::SHARED, &file, 0)?;
-        // The read comes first: it may map the page as writable, so that the kernel never hears of the write.
+        // Read before writing, to test the worst case: the read fault may map the page as writable, in which case the
+        // write causes no fault and the kernel does not notice it.
         let byte = mapping.cast::<u8>();
         byte.read_volatile();
-        // This system call also keeps the compiler from merging both accesses into one instruction, which faults as a write.
-        let before = file.metadata();
+        // This syscall also stops the compiler from merging the read and the write into one instruction, which would
+        // cause a write fault.
+        let metadata_before_write = file.metadata();
         byte.write_volatile(1);
         munmap(mapping, 1)?;
-        before
+        metadata_before_write
     };
     drop(file);
-    Ok(fs::metadata(path)?.modified()? != before?.modified()?)
+    Ok(fs::metadata(path)?.modified()? != metadata_before_write?.modified()?)
 }

@@ -1,7 +1,8 @@
-//! Downloads the files that tasks have written and that were not delivered: `titan fetch`.
+//! Implements `titan fetch`: downloads the files that tasks wrote but that never reached the project.
 //!
-//! They are in the caches of the hosts, or in the batch directory if some of them are not at their paths. Each task gets
-//! a directory with the files of its last attempt, and a subdirectory for each earlier one.
+//! Such files are in the caches of the hosts, or in the batch directory if a task's outputs could not all be committed
+//! at their paths. Each task gets a directory with the files of its last attempt, and a subdirectory for each earlier
+//! attempt.
 
 use std::fs::{self, File};
 use std::io;
@@ -9,35 +10,36 @@ use std::path::{Path, PathBuf};
 
 use futures_util::future::join_all;
 use sha2::{Digest, Sha256};
-use titan_agent::files::archive::Unpacker;
+use titan_agent::files::archive::ArchiveUnpacker;
 use titan_collections::{SortedMap, SortedSet};
 use titan_config::Error;
 use titan_config::cluster::{Cluster, Host, Reach};
-use titan_config::paths::{folder_of, named};
-use titan_launch::Launching;
-pub use titan_launch::helper::{Helper, HelperError, STALL_TIMEOUT, without_allocation};
+use titan_config::paths::{error_with_path, parent_dir};
+use titan_launch::LaunchContext;
+pub use titan_launch::helper::{HelperClient, HelperError, STALL_TIMEOUT, storage_host};
 use titan_proto::files::BlobId;
-use titan_proto::helper::{Reply, Request};
+use titan_proto::helper::{HelperReply, HelperRequest};
 use titan_proto::id::{AttemptId, TaskId};
 use titan_spec::batch::Job;
-use titan_store::dir::{FETCHED, UNDELIVERED};
-use titan_store::leftovers::{Leftovers, file_label, kept_key};
-use titan_store::{Stored, checkpoints, make_folders, write_file};
+use titan_store::dir::{FETCHED_DIR, UNDELIVERED_DIR};
+use titan_store::retained_files::{RetainedFileIndex, file_label, retention_key};
+use titan_store::{StoredBatch, checkpoints, create_private_dir_all, write_private_file};
 
-/// The subdirectory for the outputs of a task that completed after its directory was fetched, and their line in its record.
-const OUTPUTS: &str = "attempt-last";
+/// Subdirectory for the outputs of a task that completed after an earlier fetch created its directory. The name also
+/// identifies these outputs in the fetch manifest.
+const LAST_ATTEMPT_DIR: &str = "attempt-last";
 
-/// What to download, and where to.
+/// The files to download, and their destination.
 #[derive(Debug)]
-pub struct Fetch<'a> {
-    pub batch: &'a Stored,
-    /// The directory with the batch's journal. For a detached batch, it is a snapshot.
-    pub journal: &'a Path,
+pub struct FetchRequest<'a> {
+    pub batch: &'a StoredBatch,
+    /// The directory that contains the batch's journal. For a detached batch, this is a snapshot of the journal.
+    pub journal_dir: &'a Path,
     pub secret: u64,
-    /// The batch's jobs. Of those with a checkpoint, the earlier attempts of completed tasks are downloaded too.
+    /// The batch's jobs. For jobs with a checkpoint, the earlier attempts of completed tasks are downloaded too.
     pub jobs: &'a [Job],
     pub cluster: &'a Cluster,
-    /// `None` selects all tasks, without the failed attempts of those that have completed.
+    /// The tasks to download. `None` selects all tasks, but skips the failed attempts of tasks that later completed.
     pub tasks: Option<SortedSet<TaskId>>,
     pub destination: &'a Path,
 }
@@ -46,238 +48,274 @@ pub struct Fetch<'a> {
 #[derive(Debug, Default)]
 pub struct FetchOutcome {
     pub fetched: Vec<FetchedTask>,
-    /// Directories that exist already, and were left as they are.
-    pub existing: Vec<PathBuf>,
-    /// Why some files are missing.
-    pub problems: Vec<String>,
+    /// Directories that already existed and were not modified.
+    pub existing_dirs: Vec<PathBuf>,
+    /// Messages that explain why some files are missing.
+    pub errors: Vec<String>,
     /// Whether the files of failed attempts were skipped, because their tasks have completed.
     pub has_superseded: bool,
 }
 
-/// The directory of one attempt of a task.
+/// The downloaded files of one attempt of a task.
 #[derive(Debug)]
 pub struct FetchedTask {
     pub task: TaskId,
     pub directory: PathBuf,
-    pub files: u64,
-    pub bytes: u64,
+    pub file_count: u64,
+    pub total_bytes: u64,
 }
 
-/// The places that have files of one task.
+/// The locations from which the files of one task can be fetched.
 #[derive(Default)]
-struct Sources {
-    /// The index of the connection to the host of each attempt.
+struct TaskFileSources {
+    /// For each attempt, the index of its host in [`FetchInventory::hosts`].
     attempts: SortedMap<AttemptId, usize>,
-    /// Archives in the batch directory.
+    /// The task's checkpoint archive in the batch directory.
     checkpoint: Option<PathBuf>,
+    /// The archive of the task's uncommitted outputs in the batch directory.
     undelivered: Option<PathBuf>,
     /// The attempt that the undelivered outputs belong to.
-    received: Option<AttemptId>,
+    undelivered_attempt: Option<AttemptId>,
 }
 
-/// The hosts that have answered, and what they have.
+/// The reachable hosts, and the files that are available for each task.
 #[derive(Default)]
-struct Found {
-    hosts: Vec<(String, Helper)>,
-    tasks: SortedMap<TaskId, Sources>,
-    /// The reason for each host that has not answered.
-    unreachable: SortedMap<String, HelperError>,
+struct FetchInventory {
+    hosts: Vec<(String, HelperClient)>,
+    tasks: SortedMap<TaskId, TaskFileSources>,
+    /// The error for each host that could not be queried.
+    unreachable_hosts: SortedMap<String, HelperError>,
 }
 
-impl Fetch<'_> {
+impl FetchRequest<'_> {
     pub async fn run(self) -> Result<FetchOutcome, Error> {
-        let leftovers = Leftovers::read(self.journal)?.with_checkpoints_of(self.jobs);
-        let launching = Launching::new(self.cluster, &format!("fetch-{}", std::process::id()), None)?;
-        let mut found = self.find(&leftovers, &launching).await;
-        let mut outcome = FetchOutcome { problems: self.missing(&leftovers, &found), ..FetchOutcome::default() };
-        for (task, mut sources) in std::mem::take(&mut found.tasks) {
-            let directory = self.destination.join(file_label(self.batch.id.as_str(), &leftovers.jobs, task));
-            let record = self.record_of(&directory);
-            let mut fetched = String::new();
+        let retained_index = RetainedFileIndex::read(self.journal_dir)?.with_checkpointed_jobs(self.jobs);
+        let launch_context = LaunchContext::new(self.cluster, &format!("fetch-{}", std::process::id()), None)?;
+        let mut inventory = self.discover(&retained_index, &launch_context).await;
+        let mut outcome = FetchOutcome {
+            errors: self.describe_missing_files(&retained_index, &inventory),
+            ..FetchOutcome::default()
+        };
+        for (task, mut sources) in std::mem::take(&mut inventory.tasks) {
+            let directory = self.destination.join(file_label(self.batch.id.as_str(), &retained_index.jobs, task));
+            let manifest_path = self.manifest_path(&directory);
+            let mut manifest = String::new();
             if directory.symlink_metadata().is_ok() {
-                // A directory that an earlier download has created gets the attempts that it lacks.
-                let Ok(earlier) = fs::read_to_string(&record) else {
-                    outcome.existing.push(directory);
+                // If an earlier fetch created the directory, download only the attempts that it lacks.
+                let Ok(previous_manifest) = fs::read_to_string(&manifest_path) else {
+                    outcome.existing_dirs.push(directory);
                     continue;
                 };
-                sources.attempts.retain(|attempt, _| !earlier.lines().any(|line| line == attempt.to_string()));
-                sources.undelivered.take_if(|_| earlier.lines().any(|line| line == OUTPUTS));
+                sources
+                    .attempts
+                    .retain(|attempt, _| !previous_manifest.lines().any(|line| line == attempt.to_string()));
+                sources.undelivered.take_if(|_| previous_manifest.lines().any(|line| line == LAST_ATTEMPT_DIR));
                 sources.checkpoint = None;
-                fetched = earlier;
+                manifest = previous_manifest;
                 if sources.attempts.is_empty() && sources.undelivered.is_none() {
-                    outcome.existing.push(directory);
+                    outcome.existing_dirs.push(directory);
                     continue;
                 }
             }
-            fetched.extend(sources.attempts.keys().map(|attempt| format!("{attempt}\n")));
-            fetched.extend(sources.undelivered.as_ref().map(|_| format!("{OUTPUTS}\n")));
-            sources.received = leftovers.received.get(&task).copied();
-            match self.download(task, sources, &mut found.hosts, &directory).await {
-                Ok(task) => {
-                    let _ = make_folders(folder_of(&record)).and_then(|()| write_file(&record, fetched.as_bytes()));
-                    outcome.fetched.extend(task);
+            manifest.extend(sources.attempts.keys().map(|attempt| format!("{attempt}\n")));
+            manifest.extend(sources.undelivered.as_ref().map(|_| format!("{LAST_ATTEMPT_DIR}\n")));
+            sources.undelivered_attempt = retained_index.received_attempts.get(&task).copied();
+            match self.download(task, sources, &mut inventory.hosts, &directory).await {
+                Ok(downloads) => {
+                    let _ = create_private_dir_all(parent_dir(&manifest_path))
+                        .and_then(|()| write_private_file(&manifest_path, manifest.as_bytes()));
+                    outcome.fetched.extend(downloads);
                 }
-                Err(error) => outcome.problems.push(format!("cannot fetch {}", named(&directory, &error))),
+                Err(error) => outcome.errors.push(format!("cannot fetch {}", error_with_path(&directory, &error))),
             }
         }
-        outcome.has_superseded =
-            leftovers.reports.iter().any(|(_, kept)| !self.is_selected(&leftovers, kept.task, kept.attempt))
-                && self.tasks.is_none();
+        outcome.has_superseded = retained_index
+            .reports
+            .iter()
+            .any(|(_, report)| !self.is_selected(&retained_index, report.task, report.attempt))
+            && self.tasks.is_none();
         Ok(outcome)
     }
 
-    fn record_of(&self, directory: &Path) -> PathBuf {
+    /// Returns the path of the fetch manifest, which lists the attempts already downloaded into `directory`.
+    fn manifest_path(&self, directory: &Path) -> PathBuf {
         let absolute = std::path::absolute(directory).unwrap_or_default();
         self.batch
             .path
-            .join(FETCHED)
+            .join(FETCHED_DIR)
             .join(BlobId(Sha256::digest(absolute.as_os_str().as_encoded_bytes()).into()).to_string())
     }
 
-    fn is_selected(&self, leftovers: &Leftovers, task: TaskId, attempt: AttemptId) -> bool {
-        self.tasks.as_ref().map_or_else(|| !leftovers.is_superseded(task, attempt), |tasks| tasks.contains(&task))
+    fn is_selected(&self, retained_index: &RetainedFileIndex, task: TaskId, attempt: AttemptId) -> bool {
+        self.tasks.as_ref().map_or_else(|| !retained_index.is_superseded(task, attempt), |tasks| tasks.contains(&task))
     }
 
-    async fn find(&self, leftovers: &Leftovers, launching: &Launching) -> Found {
-        let mut found = Found::default();
+    /// Finds the files of the selected tasks, on the hosts and in the batch directory.
+    async fn discover(&self, retained_index: &RetainedFileIndex, launch_context: &LaunchContext) -> FetchInventory {
+        let mut inventory = FetchInventory::default();
         // A pod's files are deleted with it.
         let hosts = self.cluster.hosts.iter().filter(|host| host.pod().is_none());
-        let (nodes, others): (Vec<&Host>, Vec<&Host>) = hosts.partition(|host| matches!(host.reach, Reach::Slurm(_)));
-        let mut homes: Vec<Host> = nodes.iter().copied().map(without_allocation).collect();
-        homes.dedup_by(|one, other| one.reach == other.reach);
-        let hosts = others.into_iter().cloned().chain(homes);
-        self.list(hosts.collect(), leftovers, launching, &mut found).await;
-        // A node is allocated only if its cache is not in the shared home directory.
-        let lacking: SortedSet<&str> = self.lacking(leftovers, &found).collect();
-        let nodes = nodes.into_iter().filter(|node| lacking.contains(node.name.as_str())).cloned();
-        self.list(nodes.collect(), leftovers, launching, &mut found).await;
-        let stored = |directory: &str| {
+        let (nodes, other_hosts): (Vec<&Host>, Vec<&Host>) =
+            hosts.partition(|host| matches!(host.reach, Reach::Slurm(_)));
+        let mut storage_hosts: Vec<Host> = nodes.iter().copied().map(storage_host).collect();
+        storage_hosts.dedup_by(|a, b| a.reach == b.reach);
+        let hosts = other_hosts.into_iter().cloned().chain(storage_hosts);
+        self.query_hosts(hosts.collect(), retained_index, launch_context, &mut inventory).await;
+        // Allocate a Slurm node only if its files were not found in the shared home directory.
+        let incomplete_hosts: SortedSet<&str> = self.hosts_with_missing_files(retained_index, &inventory).collect();
+        let nodes = nodes.into_iter().filter(|node| incomplete_hosts.contains(node.name.as_str())).cloned();
+        self.query_hosts(nodes.collect(), retained_index, launch_context, &mut inventory).await;
+        let local_archives = |directory: &str| {
             let files = fs::read_dir(self.batch.path.join(directory)).into_iter().flatten().flatten();
             let files = files.filter_map(|file| Some((TaskId::parse(file.file_name().to_str()?)?, file.path())));
             files.filter(|(task, _)| self.tasks.as_ref().is_none_or(|tasks| tasks.contains(task)))
         };
-        stored(checkpoints::DIRECTORY)
-            .for_each(|(task, path)| found.tasks.entry(task).or_default().checkpoint = Some(path));
-        stored(UNDELIVERED).for_each(|(task, path)| found.tasks.entry(task).or_default().undelivered = Some(path));
-        found
+        local_archives(checkpoints::CHECKPOINTS_DIR)
+            .for_each(|(task, path)| inventory.tasks.entry(task).or_default().checkpoint = Some(path));
+        local_archives(UNDELIVERED_DIR)
+            .for_each(|(task, path)| inventory.tasks.entry(task).or_default().undelivered = Some(path));
+        inventory
     }
 
-    /// Asks hosts which attempts they have files of.
-    async fn list(&self, hosts: Vec<Host>, leftovers: &Leftovers, launching: &Launching, found: &mut Found) {
-        let list = async |host: &Host| {
-            let mut helper = Helper::connect(host, launching).await?;
-            let attempts = list_kept(&mut helper, kept_key(self.secret)).await?;
+    /// Adds the attempts for which `hosts` have retained files to `inventory`.
+    async fn query_hosts(
+        &self,
+        hosts: Vec<Host>,
+        retained_index: &RetainedFileIndex,
+        launch_context: &LaunchContext,
+        inventory: &mut FetchInventory,
+    ) {
+        let query = async |host: &Host| {
+            let mut helper = HelperClient::connect(host, launch_context).await?;
+            let attempts = list_retained(&mut helper, retention_key(self.secret)).await?;
             Ok::<_, HelperError>((helper, attempts))
         };
-        for (host, listed) in hosts.iter().zip(join_all(hosts.iter().map(list)).await) {
-            match listed {
+        for (host, response) in hosts.iter().zip(join_all(hosts.iter().map(query)).await) {
+            match response {
                 Ok((helper, attempts)) => {
                     for (task, attempt) in
-                        attempts.into_iter().filter(|&(task, attempt)| self.is_selected(leftovers, task, attempt))
+                        attempts.into_iter().filter(|&(task, attempt)| self.is_selected(retained_index, task, attempt))
                     {
-                        found.tasks.entry(task).or_default().attempts.insert(attempt, found.hosts.len());
+                        inventory.tasks.entry(task).or_default().attempts.insert(attempt, inventory.hosts.len());
                     }
-                    found.hosts.push((host.name.clone(), helper));
+                    inventory.hosts.push((host.name.clone(), helper));
                 }
-                Err(reason) => drop(found.unreachable.insert(host.name.clone(), reason)),
+                Err(reason) => drop(inventory.unreachable_hosts.insert(host.name.clone(), reason)),
             }
         }
     }
 
-    /// Returns the host of each selected attempt whose files were reported and have not been found.
-    fn lacking<'l>(&self, leftovers: &'l Leftovers, found: &Found) -> impl Iterator<Item = &'l str> {
+    /// Returns the host of each selected attempt whose files are listed in the journal but were not found.
+    fn hosts_with_missing_files<'l>(
+        &self,
+        retained_index: &'l RetainedFileIndex,
+        inventory: &FetchInventory,
+    ) -> impl Iterator<Item = &'l str> {
         let is_found =
-            |task, attempt| found.tasks.get(&task).is_some_and(|sources| sources.attempts.contains_key(&attempt));
-        let reports = leftovers.reports.iter().filter(|(_, kept)| self.is_selected(leftovers, kept.task, kept.attempt));
-        reports.filter(move |(_, kept)| !is_found(kept.task, kept.attempt)).map(|(host, _)| host.as_str())
+            |task, attempt| inventory.tasks.get(&task).is_some_and(|sources| sources.attempts.contains_key(&attempt));
+        let reports = retained_index
+            .reports
+            .iter()
+            .filter(|(_, report)| self.is_selected(retained_index, report.task, report.attempt));
+        reports.filter(move |(_, report)| !is_found(report.task, report.attempt)).map(|(host, _)| host.as_str())
     }
 
-    fn missing(&self, leftovers: &Leftovers, found: &Found) -> Vec<String> {
-        let lacking: SortedSet<&str> =
-            self.lacking(leftovers, found).filter(|host| !found.unreachable.contains_key(*host)).collect();
-        let gone = lacking.into_iter().map(|host| match self.cluster.find_host(host) {
-            Some(known) if known.pod().is_some() => format!("{host}: the files were deleted with the pod"),
+    fn describe_missing_files(&self, retained_index: &RetainedFileIndex, inventory: &FetchInventory) -> Vec<String> {
+        let incomplete_hosts: SortedSet<&str> = self
+            .hosts_with_missing_files(retained_index, inventory)
+            .filter(|host| !inventory.unreachable_hosts.contains_key(*host))
+            .collect();
+        let messages = incomplete_hosts.into_iter().map(|host| match self.cluster.find_host(host) {
+            Some(host_config) if host_config.pod().is_some() => format!("{host}: the files were deleted with the pod"),
             Some(_) => format!("{host}: some kept files have expired or were deleted"),
             None => format!("{host}: the host has kept files, but is not among the selected hosts"),
         });
-        found.unreachable.iter().map(|(host, reason)| format!("{host}: {reason}")).chain(gone).collect()
+        inventory.unreachable_hosts.iter().map(|(host, reason)| format!("{host}: {reason}")).chain(messages).collect()
     }
 
-    /// Puts the newest files into `directory` unless that exists, and each other attempt into a subdirectory of it.
-    /// Undelivered outputs stay together with the kept files of their attempt.
+    /// Downloads the newest files into `directory`, unless it already exists, and each other attempt into a
+    /// subdirectory.
+    ///
+    /// Undelivered outputs are merged with the retained files of the same attempt.
     async fn download(
         &self,
         task: TaskId,
-        mut sources: Sources,
-        hosts: &mut [(String, Helper)],
+        mut sources: TaskFileSources,
+        hosts: &mut [(String, HelperClient)],
         directory: &Path,
     ) -> io::Result<Vec<FetchedTask>> {
         let mut fetched = Vec::new();
-        let mut receive = async |(attempt, index): (AttemptId, usize), unpacker: &mut Unpacker| {
+        let mut receive = async |(attempt, index): (AttemptId, usize), unpacker: &mut ArchiveUnpacker| {
             let (name, helper) = &mut hosts[index];
-            let request = Request::SendKept { key: kept_key(self.secret), task, attempt };
+            let request = HelperRequest::DownloadRetained { key: retention_key(self.secret), task, attempt };
             receive_archive(helper, &request, unpacker)
                 .await
                 .map_err(|error| io::Error::other(format!("{name}: {error}")))?
         };
-        // What a host has kept includes its checkpoint.
+        // A host's retained files already include the checkpoint.
         let checkpoint = sources.checkpoint.as_ref().filter(|_| sources.attempts.is_empty());
         if let Some(archive) = sources.undelivered.as_ref().or(checkpoint) {
-            let to = if directory.exists() { directory.join(OUTPUTS) } else { directory.to_owned() };
-            let kept = sources.received.and_then(|attempt| Some((attempt, sources.attempts.remove(&attempt)?)));
-            let unpack = async |unpacker: &mut Unpacker| {
-                if let Some(kept) = kept {
-                    receive(kept, unpacker).await?;
+            let target_dir = if directory.exists() { directory.join(LAST_ATTEMPT_DIR) } else { directory.to_owned() };
+            let retained_attempt =
+                sources.undelivered_attempt.and_then(|attempt| Some((attempt, sources.attempts.remove(&attempt)?)));
+            let unpack = async |unpacker: &mut ArchiveUnpacker| {
+                if let Some(retained_attempt) = retained_attempt {
+                    receive(retained_attempt, unpacker).await?;
                 }
-                unpacker.read_all(File::open(archive)?)
+                unpacker.unpack_all(File::open(archive)?)
             };
-            fetched.push(create(task, to, unpack).await?);
+            fetched.push(unpack_atomically(task, target_dir, unpack).await?);
         }
         for (&attempt, &index) in sources.attempts.iter().rev() {
-            let to =
+            let target_dir =
                 if directory.exists() { directory.join(format!("attempt-{attempt}")) } else { directory.to_owned() };
-            if !to.exists() {
-                fetched.push(create(task, to, async |unpacker| receive((attempt, index), unpacker).await).await?);
+            if !target_dir.exists() {
+                fetched.push(
+                    unpack_atomically(task, target_dir, async |unpacker| receive((attempt, index), unpacker).await)
+                        .await?,
+                );
             }
         }
         Ok(fetched)
     }
 }
 
-/// Unpacks an archive into a new directory, which gets its name only when it is complete.
-async fn create(
+/// Unpacks an archive into a temporary directory, and renames it to `directory` on success.
+async fn unpack_atomically(
     task: TaskId,
     directory: PathBuf,
-    unpack: impl AsyncFnOnce(&mut Unpacker) -> io::Result<()>,
+    unpack: impl AsyncFnOnce(&mut ArchiveUnpacker) -> io::Result<()>,
 ) -> io::Result<FetchedTask> {
-    let partial = directory.with_added_extension("partial");
-    let _ = fs::remove_dir_all(&partial);
-    fs::create_dir_all(&partial)?;
-    let mut unpacker = Unpacker::new(&partial);
-    let created = unpack(&mut unpacker).await.and_then(|()| fs::rename(&partial, &directory));
-    created.inspect_err(|_| drop(fs::remove_dir_all(&partial)))?;
-    Ok(FetchedTask { task, directory, files: unpacker.files, bytes: unpacker.bytes })
+    let partial_dir = directory.with_added_extension("partial");
+    let _ = fs::remove_dir_all(&partial_dir);
+    fs::create_dir_all(&partial_dir)?;
+    let mut unpacker = ArchiveUnpacker::new(&partial_dir);
+    let result = unpack(&mut unpacker).await.and_then(|()| fs::rename(&partial_dir, &directory));
+    result.inspect_err(|_| drop(fs::remove_dir_all(&partial_dir)))?;
+    Ok(FetchedTask { task, directory, file_count: unpacker.file_count, total_bytes: unpacker.total_bytes })
 }
 
-async fn list_kept(helper: &mut Helper, key: u64) -> Result<Vec<(TaskId, AttemptId)>, HelperError> {
-    helper.send(&Request::ListKept { key }).await?;
+async fn list_retained(helper: &mut HelperClient, key: u64) -> Result<Vec<(TaskId, AttemptId)>, HelperError> {
+    helper.send(&HelperRequest::ListRetained { key }).await?;
     let mut attempts = Vec::new();
-    while let Reply::Kept(more) = helper.receive(STALL_TIMEOUT).await? {
-        attempts.extend(more);
+    while let HelperReply::Retained(page) = helper.receive(STALL_TIMEOUT).await? {
+        attempts.extend(page);
     }
     Ok(attempts)
 }
 
-/// Reads the whole reply even after a local error, so that the connection stays usable.
+/// Sends `request` and unpacks the archive in the reply.
+///
+/// The reply is drained even after a local I/O error, so that the connection stays usable.
 async fn receive_archive(
-    helper: &mut Helper,
-    request: &Request,
-    unpacker: &mut Unpacker,
+    helper: &mut HelperClient,
+    request: &HelperRequest,
+    unpacker: &mut ArchiveUnpacker,
 ) -> Result<io::Result<()>, HelperError> {
     helper.send(request).await?;
-    let mut unpacked = Ok(());
-    while let Reply::Data(part) = helper.receive(STALL_TIMEOUT).await? {
-        unpacked = unpacked.and_then(|()| unpacker.push(&part));
+    let mut result = Ok(());
+    while let HelperReply::Data(chunk) = helper.receive(STALL_TIMEOUT).await? {
+        result = result.and_then(|()| unpacker.push(&chunk));
     }
-    Ok(unpacked.and_then(|()| unpacker.finish()))
+    Ok(result.and_then(|()| unpacker.finish()))
 }

@@ -1,199 +1,206 @@
-//! Finds tasks that needn't run again: an earlier batch of the same file has completed the same ones, and what they
-//! left is still there.
+//! Implements `--reuse`: skips tasks that an earlier batch of the same batch file has completed, if their outputs still
+//! exist.
 //!
-//! Two tasks are the same if their identities are. An identity is a hash of what a task runs, its environment, its
-//! stdin, the contents that it is given and the files that it is to leave. If several tasks are alike, each earlier one
-//! stands for one of them. Files that a task reads without having declared them aren't seen, nor is what a task does beside its files. So a
-//! task that leaves no files counts only if no later batch has run it otherwise, and a task that only waits for another job runs again when
-//! that one does.
+//! Tasks are matched by *identity*: a hash of the command, the environment, stdin, the input contents and the declared
+//! outputs. If several tasks have the same identity, each earlier result is reused at most once.
+//!
+//! The identity does not cover undeclared inputs or side effects. Two rules compensate for that:
+//!
+//! - A result without files is reused only if no newer batch has run the same task of the same job.
+//! - A task that waits for another job without receiving its files runs again whenever that job does.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use titan_agent::files::archive::UMASK;
 use titan_collections::{SortedMap, SortedSet};
-use titan_config::paths::folder_of;
+use titan_config::paths::parent_dir;
 use titan_manager::journal::{
-    Attributes, Entry, Identity, JobName, NoteKind, OutputNote, PlacedContent, PlacedFile, Remark,
+    CommittedContent, CommittedFile, FileAttributes, JobName, JournalEntry, OutputCaveat, OutputNote, OutputNoteKind,
+    TaskIdentity,
 };
-use titan_manager::{Lifecycle, Record};
+use titan_manager::{ManagerRecord, TaskLifecycle};
 use titan_platform::sync::lock;
-use titan_proto::files::{BlobId, parents};
+use titan_proto::files::{BlobId, parent_dirs};
 use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::Batch;
-use titan_spec::paths::path_of;
-use titan_store::hash::hash_of;
+use titan_spec::paths::path_from_bytes;
+use titan_store::hash::hash_file;
 use titan_store::versions::VersionStore;
-use titan_store::{Stored, view};
+use titan_store::{StoredBatch, view};
 
 use crate::files::contents::content_at;
 use crate::files::listing;
-use crate::snapshot::{OutputVersions, Snapshot};
+use crate::snapshot::{BatchOutputs, InputSnapshot};
 
-/// Most earlier batches that are looked at.
+/// Maximum number of earlier batches that are searched.
 const MAX_BATCHES: usize = 20;
 
-/// A file of a task that is not run.
+/// An output file of a reused task.
 #[derive(Debug, Clone)]
 pub(crate) struct ReusedFile {
-    pub(crate) file: PlacedFile,
-    pub(crate) attributes: Option<Attributes>,
-    /// The content to restore, if a later task has replaced the file or changed its attributes.
-    pub(crate) stored: Option<PathBuf>,
+    pub(crate) file: CommittedFile,
+    pub(crate) attributes: Option<FileAttributes>,
+    /// The path of a copy to restore, if a later task has replaced the file or changed its attributes.
+    pub(crate) restore_from: Option<PathBuf>,
 }
 
-/// What a task that is not run has left in an earlier batch.
+/// The result of an earlier batch that replaces the execution of a task.
 #[derive(Debug, Clone)]
 pub struct ReusedResult {
     pub(crate) files: Vec<ReusedFile>,
-    /// The paths at which old files may still pass for its results.
-    pub(crate) remarks: Vec<(Vec<u8>, Remark)>,
+    /// The caveats about paths at which stale files could be mistaken for the task's outputs.
+    pub(crate) caveats: Vec<(Vec<u8>, OutputCaveat)>,
 }
 
-/// Files that earlier batches have made. Clones share them.
+/// A shared handle to the reusable results of earlier batches. The default value reuses nothing.
 #[derive(Debug, Clone, Default)]
-pub struct Reuse(Option<Arc<Mutex<Inner>>>);
+pub struct ReuseCache(Option<Arc<Mutex<ReuseState>>>);
 
 #[derive(Debug)]
-struct Inner {
+struct ReuseState {
     root: PathBuf,
-    /// Files that earlier tasks have left, by the identity of the task.
-    known: SortedMap<Identity, Vec<Arc<ReusedResult>>>,
-    /// Tasks that weren't run, until their sink has been told.
-    taken: SortedMap<TaskId, ReusedResult>,
-    /// The directory and the outputs of each earlier batch, and then the directory of this one.
-    batches: Vec<(PathBuf, OutputVersions)>,
-    /// The attributes that their tasks have given to each path. Any others are the user's.
-    attributes: SortedMap<Vec<u8>, Vec<Attributes>>,
-    count: u64,
-    /// Jobs of which a task has run in this batch.
-    run: SortedSet<JobId>,
-    /// True if an earlier titan may have run tasks of any job in this batch.
+    /// The results that have not been reused yet, by task identity.
+    candidates: SortedMap<TaskIdentity, Vec<Arc<ReusedResult>>>,
+    /// The results of reused tasks, until their sink calls [`ReuseCache::take_result`].
+    pending_results: SortedMap<TaskId, ReusedResult>,
+    /// The directory and the outputs of each earlier batch, followed by the directory of the current batch.
+    batches: Vec<(PathBuf, BatchOutputs)>,
+    /// The attributes that earlier tasks set on each path. Any other attributes were set by the user.
+    task_attributes: SortedMap<Vec<u8>, Vec<FileAttributes>>,
+    reused_count: u64,
+    /// The jobs with at least one task that was not reused in this batch.
+    executed_jobs: SortedSet<JobId>,
+    /// Whether the batch was resumed, so that a previous process may have run tasks of any job.
     is_resumed: bool,
 }
 
-impl Reuse {
-    /// Collects what these batches, the newest first, have left in that folder.
-    pub fn of<'b>(batches: impl Iterator<Item = &'b Stored>, root: &Path) -> Self {
-        let mut known: SortedMap<Identity, Vec<Arc<ReusedResult>>> = SortedMap::new();
-        // Tasks of later batches, by the names of their jobs.
-        let mut newer: SortedMap<String, SortedSet<u32>> = SortedMap::new();
-        let mut earlier = Vec::new();
-        let mut attributes: SortedMap<Vec<u8>, Vec<Attributes>> = SortedMap::new();
+impl ReuseCache {
+    /// Loads the results that `batches`, ordered newest first, have committed under `root`.
+    pub fn from_batches<'b>(batches: impl Iterator<Item = &'b StoredBatch>, root: &Path) -> Self {
+        let mut candidates: SortedMap<TaskIdentity, Vec<Arc<ReusedResult>>> = SortedMap::new();
+        // The task indices that newer batches have run, by job name.
+        let mut newer_tasks: SortedMap<String, SortedSet<u32>> = SortedMap::new();
+        let mut earlier_batches = Vec::new();
+        let mut attributes: SortedMap<Vec<u8>, Vec<FileAttributes>> = SortedMap::new();
         for batch in batches.take(MAX_BATCHES) {
-            let mut made = Made::default();
-            // An error is ignored: what can't be read isn't reused.
-            let _ = view::read(&batch.path, |entry| made.take(entry));
-            let mut outputs = OutputVersions::new();
+            let mut results = BatchResults::default();
+            // A read error only means that fewer results are reused.
+            let _ = view::read_journal(&batch.path, |entry| results.apply(entry));
+            let mut outputs = BatchOutputs::new();
             let is_written =
-                |file: &&PlacedFile| !file.content.is_unchanged() && file.content != PlacedContent::Deleted;
-            for file in made.placed.values().flatten().filter(is_written) {
-                outputs.extend(parents(&file.path).map(|above| (above.to_vec(), None)));
+                |file: &&CommittedFile| !file.content.is_unchanged() && file.content != CommittedContent::Deleted;
+            for file in results.committed.values().flatten().filter(is_written) {
+                outputs.extend(parent_dirs(&file.path).map(|parent| (parent.to_vec(), None)));
                 outputs.insert((file.path.clone(), file.content.blob()));
             }
-            earlier.push((batch.path.clone(), outputs));
-            let mut of_batch: SortedMap<Identity, Vec<Arc<ReusedResult>>> = SortedMap::new();
-            for (task, identity, result) in made.complete() {
-                let later = newer.get(made.name(task.job));
-                if !result.files.is_empty() || later.is_none_or(|tasks| !tasks.contains(&task.index)) {
-                    of_batch.entry(identity).or_default().push(result);
+            earlier_batches.push((batch.path.clone(), outputs));
+            let mut batch_candidates: SortedMap<TaskIdentity, Vec<Arc<ReusedResult>>> = SortedMap::new();
+            for (task, identity, result) in results.reusable_results() {
+                let newer_indices = newer_tasks.get(results.job_name(task.job));
+                if !result.files.is_empty() || newer_indices.is_none_or(|tasks| !tasks.contains(&task.index)) {
+                    batch_candidates.entry(identity).or_default().push(result);
                 }
             }
-            for (number, job) in (0..).zip(&made.jobs) {
-                let job_tasks = |index| TaskId { job: JobId(number), index };
-                let tasks = made.identities.range(job_tasks(0)..=job_tasks(u32::MAX));
-                newer.entry(job.name.clone()).or_default().extend(tasks.map(|(task, _)| task.index));
+            for (job_index, job) in (0..).zip(&results.jobs) {
+                let task_id = |index| TaskId { job: JobId(job_index), index };
+                let tasks = results.identities.range(task_id(0)..=task_id(u32::MAX));
+                newer_tasks.entry(job.name.clone()).or_default().extend(tasks.map(|(task, _)| task.index));
             }
-            for ((_, path), left) in made.attributes {
-                attributes.entry(path).or_default().push(left);
+            for ((_, path), task_attributes) in results.attributes {
+                attributes.entry(path).or_default().push(task_attributes);
             }
-            // For each identity the newest batch counts.
-            of_batch.into_iter().for_each(|(identity, files)| {
-                known.entry(identity).or_insert(files);
+            // The newest batch with a given identity takes precedence.
+            batch_candidates.into_iter().for_each(|(identity, results)| {
+                candidates.entry(identity).or_insert(results);
             });
         }
-        let root = root.to_owned();
-        let taken = SortedMap::new();
-        let run = SortedSet::new();
-        let is_resumed = false;
-        Self(Some(Arc::new(Mutex::new(Inner {
-            root,
-            known,
-            taken,
-            batches: earlier,
-            attributes,
-            count: 0,
-            run,
-            is_resumed,
+        Self(Some(Arc::new(Mutex::new(ReuseState {
+            root: root.to_owned(),
+            candidates,
+            pending_results: SortedMap::new(),
+            batches: earlier_batches,
+            task_attributes: attributes,
+            reused_count: 0,
+            executed_jobs: SortedSet::new(),
+            is_resumed: false,
         }))))
     }
 
-    /// From now on counts all jobs as run, since an earlier titan may have run tasks of any in this batch.
+    /// Marks the batch as resumed. All jobs then count as executed, because a previous process may have run their
+    /// tasks.
     pub fn resumed(self) -> Self {
-        if let Some(inner) = &self.0 {
-            lock(inner).is_resumed = true;
+        if let Some(state) = &self.0 {
+            lock(state).is_resumed = true;
         }
         self
     }
 
-    /// Prepares for the batch in `directory`, and gives its snapshot the aliases under which earlier batches knew it.
-    pub fn start(&self, batch: &Batch, directory: &Path, snapshot: Option<&mut Snapshot>) {
-        let Some(mut inner) = self.0.as_deref().map(lock) else { return };
+    /// Registers the current batch, which is stored in `directory`, and adds the identities of equivalent earlier
+    /// snapshots to `snapshot` as aliases.
+    pub fn start(&self, batch: &Batch, directory: &Path, snapshot: Option<&mut InputSnapshot>) {
+        let Some(mut state) = self.0.as_deref().map(lock) else { return };
         if let Some(snapshot) = snapshot {
-            inner.batches.iter().for_each(|(earlier, outputs)| snapshot.add_aliases(batch, earlier, outputs));
+            state.batches.iter().for_each(|(earlier_dir, outputs)| snapshot.add_aliases(batch, earlier_dir, outputs));
         }
-        inner.batches.push((directory.to_owned(), OutputVersions::new()));
+        state.batches.push((directory.to_owned(), BatchOutputs::new()));
     }
 
-    /// True if a task needn't run, since an earlier one of the same identity has left files that are still there. Otherwise the task runs.
-    /// `follows`: jobs that the task waits for without being given their files.
-    pub fn take(&self, task: TaskId, identities: &[BlobId], follows: &[JobId]) -> bool {
-        let Some(mut inner) = self.0.as_deref().map(lock) else { return false };
-        let Some(files) = identities.iter().find_map(|identity| inner.find(Identity::of(*identity), follows)) else {
-            inner.run.insert(task.job);
+    /// Tries to reuse an earlier result with one of `identities`. Returns `false` if the task has to run.
+    ///
+    /// `order_only_deps` are the jobs that the task waits for without receiving their files.
+    pub fn try_reuse(&self, task: TaskId, identities: &[BlobId], order_only_deps: &[JobId]) -> bool {
+        let Some(mut state) = self.0.as_deref().map(lock) else { return false };
+        let Some(result) = identities
+            .iter()
+            .find_map(|identity| state.take_candidate(TaskIdentity::from_sha256(*identity), order_only_deps))
+        else {
+            state.executed_jobs.insert(task.job);
             return false;
         };
-        inner.taken.insert(task, files);
-        inner.count += 1;
+        state.pending_results.insert(task, result);
+        state.reused_count += 1;
         true
     }
 
-    /// Returns the files that stand for the result of a task that wasn't run. They are returned once.
-    pub fn files_of(&self, task: TaskId) -> Option<ReusedResult> {
-        lock(self.0.as_ref()?).taken.remove(&task)
+    /// Removes and returns the result of a reused task.
+    pub fn take_result(&self, task: TaskId) -> Option<ReusedResult> {
+        lock(self.0.as_ref()?).pending_results.remove(&task)
     }
 
-    /// Returns how many tasks weren't run.
-    pub fn count(&self) -> u64 {
-        self.0.as_ref().map_or(0, |inner| lock(inner).count)
+    /// Returns the number of reused tasks.
+    pub fn reused_count(&self) -> u64 {
+        self.0.as_ref().map_or(0, |state| lock(state).reused_count)
     }
 }
 
-impl Inner {
-    fn find(&mut self, identity: Identity, follows: &[JobId]) -> Option<ReusedResult> {
-        if follows.iter().any(|job| self.is_resumed || self.run.contains(job)) {
+impl ReuseState {
+    fn take_candidate(&mut self, identity: TaskIdentity, order_only_deps: &[JobId]) -> Option<ReusedResult> {
+        if order_only_deps.iter().any(|job| self.is_resumed || self.executed_jobs.contains(job)) {
             return None;
         }
-        let result = self.known.get_mut(&identity)?.pop()?;
+        let result = self.candidates.get_mut(&identity)?.pop()?;
         let files = result.files.iter().map(|file| self.locate(file)).collect::<Option<_>>()?;
-        Some(ReusedResult { files, remarks: result.remarks.clone() })
+        Some(ReusedResult { files, caveats: result.caveats.clone() })
     }
 
-    /// Returns `None` if a file is neither in place nor can be restored.
+    /// Checks that an earlier output is still available. Returns `None` if it is neither intact nor restorable.
     fn locate(&self, reused: &ReusedFile) -> Option<ReusedFile> {
-        let path = self.root.join(path_of(&reused.file.path));
-        let is_in_place = match reused.file.content {
-            PlacedContent::File(blob) | PlacedContent::UnchangedInput(blob) => {
+        let path = self.root.join(path_from_bytes(&reused.file.path));
+        let is_intact = match reused.file.content {
+            CommittedContent::File(blob) | CommittedContent::UnchangedInput(blob) => {
                 return self.locate_file(reused, blob, path);
             }
-            PlacedContent::Symlink(blob) | PlacedContent::UnchangedSymlink(blob) => {
-                content_at(&path).is_ok_and(|now| now == PlacedContent::Symlink(blob))
+            CommittedContent::Symlink(blob) | CommittedContent::UnchangedSymlink(blob) => {
+                content_at(&path).is_ok_and(|current_content| current_content == CommittedContent::Symlink(blob))
             }
-            PlacedContent::Link => path.is_symlink(),
-            PlacedContent::Folder | PlacedContent::UnchangedDirectory => path.is_dir() || folder_of(&path) == path,
-            PlacedContent::Deleted => true,
+            CommittedContent::LegacySymlink => path.is_symlink(),
+            CommittedContent::Directory | CommittedContent::UnchangedDirectory => {
+                path.is_dir() || parent_dir(&path) == path
+            }
+            CommittedContent::Deleted => true,
         };
-        is_in_place.then(|| reused.clone())
+        is_intact.then(|| reused.clone())
     }
 
     fn locate_file(
@@ -202,113 +209,124 @@ impl Inner {
         blob: BlobId,
         path: PathBuf,
     ) -> Option<ReusedFile> {
-        let content = hash_of(&path).ok()?;
-        let now = listing::attributes(&path.metadata().ok()?);
-        let of_tasks = self.attributes.get(&file.path).map_or(&[][..], Vec::as_slice);
-        let mut attributes = attributes.filter(|_| !path.is_symlink()).unwrap_or(now);
-        attributes.mode &= !*UMASK | now.mode;
-        // The user's `chmod` or `touch` stays.
-        if of_tasks.iter().all(|it| it.mode != now.mode) {
-            attributes.mode = now.mode;
+        let current_blob = hash_file(&path).ok()?;
+        let current = listing::attributes(&path.metadata().ok()?);
+        let task_attributes = self.task_attributes.get(&file.path).map_or(&[][..], Vec::as_slice);
+        let mut attributes = attributes.filter(|_| !path.is_symlink()).unwrap_or(current);
+        attributes.mode &= !*UMASK | current.mode;
+        // Preserve a `chmod` or `touch` by the user.
+        if task_attributes.iter().all(|recorded| recorded.mode != current.mode) {
+            attributes.mode = current.mode;
         }
-        if content == blob && of_tasks.iter().all(|it| it.mtime_ns != now.mtime_ns) {
-            attributes.mtime_ns = now.mtime_ns;
+        if current_blob == blob && task_attributes.iter().all(|recorded| recorded.mtime_ns != current.mtime_ns) {
+            attributes.mtime_ns = current.mtime_ns;
         }
-        let is_output = || self.batches.iter().any(|(_, it)| it.contains(&(file.path.clone(), Some(content))));
-        let stored = if content == blob {
-            (attributes != now).then_some(path)
+        let is_output =
+            || self.batches.iter().any(|(_, outputs)| outputs.contains(&(file.path.clone(), Some(current_blob))));
+        let restore_from = if current_blob == blob {
+            (attributes != current).then_some(path)
         } else if is_output() && !path.is_symlink() {
-            let mut copies = self.batches.iter().map(|(batch, _)| VersionStore::of_batch(batch).path(blob));
-            Some(copies.find(|copy| hash_of(copy).is_ok_and(|stored| stored == blob))?)
+            let mut copies = self.batches.iter().map(|(batch, _)| VersionStore::new(batch).path(blob));
+            Some(copies.find(|copy| hash_file(copy).is_ok_and(|hash| hash == blob))?)
         } else {
             return None;
         };
-        Some(ReusedFile { file: file.clone(), attributes: Some(attributes), stored })
+        Some(ReusedFile { file: file.clone(), attributes: Some(attributes), restore_from })
     }
 }
 
-/// Tasks of one batch, and the files that they have made.
+/// The task results of one batch, as read from its journal.
 #[derive(Default)]
-struct Made {
+struct BatchResults {
     jobs: Vec<JobName>,
-    identities: SortedMap<TaskId, Identity>,
+    identities: SortedMap<TaskId, TaskIdentity>,
     completed: SortedMap<TaskId, bool>,
-    placed: SortedMap<TaskId, Vec<PlacedFile>>,
-    attributes: SortedMap<(TaskId, Vec<u8>), Attributes>,
-    remarks: SortedMap<TaskId, Vec<(Vec<u8>, Remark)>>,
-    /// Tasks whose files are not all at their paths.
-    misplaced: SortedSet<TaskId>,
+    committed: SortedMap<TaskId, Vec<CommittedFile>>,
+    attributes: SortedMap<(TaskId, Vec<u8>), FileAttributes>,
+    caveats: SortedMap<TaskId, Vec<(Vec<u8>, OutputCaveat)>>,
+    /// Tasks with an output that was not committed at its own path.
+    tasks_with_displaced_outputs: SortedSet<TaskId>,
 }
 
-impl Made {
-    fn take(&mut self, entry: Entry) {
+impl BatchResults {
+    fn apply(&mut self, entry: JournalEntry) {
         match entry {
-            Entry::Began { jobs, .. } => self.jobs = jobs,
-            Entry::Identified { task, identity } => drop(self.identities.insert(task, identity)),
-            Entry::Placed { task, files } => self.placed.entry(task).or_default().extend(files),
-            Entry::Manager { record: Record::Kept(kept), .. } => drop(self.placed.remove(&kept.task)),
-            Entry::Manager { record: Record::Ended { end, .. }, .. } => {
-                self.completed.insert(end.task, end.state == Lifecycle::Completed);
+            JournalEntry::ManagerStarted { jobs, .. } => self.jobs = jobs,
+            JournalEntry::TaskIdentified { task, identity } => drop(self.identities.insert(task, identity)),
+            JournalEntry::FilesCommitted { task, files } => self.committed.entry(task).or_default().extend(files),
+            JournalEntry::Manager { record: ManagerRecord::ResultAccepted(accepted), .. } => {
+                self.committed.remove(&accepted.task);
             }
-            Entry::Reopened { task } => {
+            JournalEntry::Manager { record: ManagerRecord::TaskFinished { outcome, .. }, .. } => {
+                self.completed.insert(outcome.task, outcome.state == TaskLifecycle::Completed);
+            }
+            JournalEntry::Reopened { task } => {
                 self.completed.remove(&task);
-                self.placed.remove(&task);
+                self.committed.remove(&task);
             }
-            Entry::Output(OutputNote { task, path, kind: NoteKind::Attributes(attributes) }) => {
+            JournalEntry::Output(OutputNote { task, path, kind: OutputNoteKind::Attributes(attributes) }) => {
                 self.attributes.insert((task, path), attributes);
             }
-            Entry::Output(OutputNote {
+            JournalEntry::Output(OutputNote {
                 task,
                 path,
-                kind: NoteKind::Remark(remark @ (Remark::Deleted | Remark::NotWritten | Remark::Collection)),
+                kind:
+                    OutputNoteKind::Caveat(
+                        caveat @ (OutputCaveat::Deleted | OutputCaveat::NotWritten | OutputCaveat::Collection),
+                    ),
             }) => {
-                self.remarks.entry(task).or_default().push((path, remark));
+                self.caveats.entry(task).or_default().push((path, caveat));
             }
-            Entry::Output(note) if !matches!(note.kind, NoteKind::Remark(_)) => drop(self.misplaced.insert(note.task)),
-            Entry::Downloaded { .. }
-            | Entry::Manager { .. }
-            | Entry::Taken { .. }
-            | Entry::Told { .. }
-            | Entry::Ended { .. }
-            | Entry::Jobs(_)
-            | Entry::Output(_)
-            | Entry::Changed { .. }
-            | Entry::CancelRequested
-            | Entry::HostAdded(_)
-            | Entry::ServiceFiles { .. }
-            | Entry::Aside { .. } => {}
+            JournalEntry::Output(note) if !matches!(note.kind, OutputNoteKind::Caveat(_)) => {
+                self.tasks_with_displaced_outputs.insert(note.task);
+            }
+            JournalEntry::Downloaded { .. }
+            | JournalEntry::Manager { .. }
+            | JournalEntry::ValuesRead { .. }
+            | JournalEntry::TaskReported { .. }
+            | JournalEntry::ManagerExited { .. }
+            | JournalEntry::MoreJobs(_)
+            | JournalEntry::Output(_)
+            | JournalEntry::ServiceUpdated { .. }
+            | JournalEntry::CancelRequested
+            | JournalEntry::HostAdded(_)
+            | JournalEntry::ServiceFiles { .. }
+            | JournalEntry::Timeline { .. } => {}
         }
     }
 
     fn files(&self, task: TaskId) -> impl Iterator<Item = ReusedFile> {
-        self.placed.get(&task).into_iter().flatten().map(move |file| {
+        self.committed.get(&task).into_iter().flatten().map(move |file| {
             let attributes = self.attributes.get(&(task, file.path.clone())).copied();
-            ReusedFile { file: file.clone(), attributes, stored: None }
+            ReusedFile { file: file.clone(), attributes, restore_from: None }
         })
     }
 
-    fn name(&self, job: JobId) -> &str {
+    fn job_name(&self, job: JobId) -> &str {
         self.jobs.get(job.0 as usize).map_or("", |job| &job.name)
     }
 
-    /// Returns the tasks that are COMPLETED with all others of their group, each with its identity and the files that the group has left.
-    fn complete(&self) -> Vec<(TaskId, Identity, Arc<ReusedResult>)> {
-        let group = |job: JobId| self.jobs.get(job.0 as usize).map_or(1, |job| job.group.max(1));
-        let mut complete = Vec::new();
+    /// Returns the identity and result of each task whose entire group has completed.
+    ///
+    /// The tasks of a group share one result, which contains the files of all of them.
+    fn reusable_results(&self) -> Vec<(TaskId, TaskIdentity, Arc<ReusedResult>)> {
+        let group_size = |job: JobId| self.jobs.get(job.0 as usize).map_or(1, |job| job.group_size.max(1));
+        let mut results = Vec::new();
         let mut groups: SortedMap<(JobId, u32), Vec<TaskId>> = SortedMap::new();
         for task in self.identities.keys() {
-            groups.entry((task.job, task.index / group(task.job))).or_default().push(*task);
+            groups.entry((task.job, task.index / group_size(task.job))).or_default().push(*task);
         }
         for ((job, _), tasks) in groups {
-            let is_completed =
-                |task: &TaskId| self.completed.get(task) == Some(&true) && !self.misplaced.contains(task);
-            if tasks.len() as u32 == group(job) && tasks.iter().all(is_completed) {
+            let is_completed = |task: &TaskId| {
+                self.completed.get(task) == Some(&true) && !self.tasks_with_displaced_outputs.contains(task)
+            };
+            if tasks.len() as u32 == group_size(job) && tasks.iter().all(is_completed) {
                 let files = tasks.iter().flat_map(|task| self.files(*task)).collect();
-                let remarks = tasks.iter().filter_map(|task| self.remarks.get(task)).flatten().cloned().collect();
-                let result = Arc::new(ReusedResult { files, remarks });
-                complete.extend(tasks.iter().map(|task| (*task, self.identities[task], Arc::clone(&result))));
+                let caveats = tasks.iter().filter_map(|task| self.caveats.get(task)).flatten().cloned().collect();
+                let result = Arc::new(ReusedResult { files, caveats });
+                results.extend(tasks.iter().map(|task| (*task, self.identities[task], Arc::clone(&result))));
             }
         }
-        complete
+        results
     }
 }

@@ -1,4 +1,4 @@
-//! What the caller provides: the membership, files, a clock and connections.
+//! The configuration and I/O that the caller provides to a replica: group membership, files, a clock and connections.
 
 use std::io;
 use std::pin::Pin;
@@ -13,7 +13,7 @@ const MAX_REPLICAS: usize = 9;
 pub type ReplicaId = u16;
 
 /// A connection to another replica.
-pub type Stream = Box<dyn Duplex>;
+pub type BoxedStream = Box<dyn Duplex>;
 
 /// A boxed future that can move between threads.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
@@ -25,20 +25,20 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
 /// The settings of one replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Config {
-    /// This replica.
+pub struct RaftConfig {
+    /// The ID of this replica.
     pub id: ReplicaId,
-    /// All replicas, including this one. The first starts the first election.
+    /// The IDs of all replicas, including this one. In a new group, the first replica in the list starts the election.
     pub replicas: Vec<ReplicaId>,
-    /// Seed for election timeouts. Replicas may share it.
+    /// The seed for randomized election timeouts. All replicas may use the same seed.
     pub seed: u64,
 }
 
-impl Config {
+impl RaftConfig {
     pub(crate) fn validate(&self) -> io::Result<()> {
         let Self { id, replicas, .. } = self;
-        let is_distinct = replicas.iter().enumerate().all(|(i, replica)| !replicas[..i].contains(replica));
-        if replicas.len() <= MAX_REPLICAS && is_distinct && replicas.contains(id) && !replicas.contains(&0) {
+        let are_ids_unique = replicas.iter().enumerate().all(|(i, replica)| !replicas[..i].contains(replica));
+        if replicas.len() <= MAX_REPLICAS && are_ids_unique && replicas.contains(id) && !replicas.contains(&0) {
             return Ok(());
         }
         let message = format!(
@@ -52,14 +52,14 @@ impl Config {
     }
 }
 
-/// The outside world of a replica.
-pub trait Environment: Send + Sync {
+/// Provides a replica with files, a clock and connections, so that a simulator can replace them.
+pub trait ReplicaEnvironment: Send + Sync {
     /// Opens or creates a file of this replica. The file's directory entry must be durable on return.
-    fn open(&self, name: &str) -> io::Result<Arc<dyn titan_wal::Storage>>;
+    fn open(&self, name: &str) -> io::Result<Arc<dyn titan_wal::WalStorage>>;
 
     /// Reads a monotonic clock that keeps counting while the machine is suspended.
     fn uptime(&self) -> Duration;
 
-    /// Connects to a replica, which passes its end of the stream to [`Raft::serve`](crate::Raft::serve).
-    fn connect(&self, to: ReplicaId) -> BoxFuture<'_, io::Result<Stream>>;
+    /// Connects to a peer. The peer must pass its end of the stream to [`Raft::serve`](crate::Raft::serve).
+    fn connect(&self, to: ReplicaId) -> BoxFuture<'_, io::Result<BoxedStream>>;
 }

@@ -1,16 +1,18 @@
-//! Starting a replica, and the handle to it.
+//! Starts a replica, and provides the [`Raft`] handle to it.
 
 use std::sync::Arc;
 use std::{fmt, io};
 
 use tokio::sync::watch;
 
-use crate::replica::Replica;
-use crate::shared::Shared;
-use crate::{BoxFuture, Config, Environment, Leadership, ReplicaId, State, Stored, Stream, network};
+use crate::context::ReplicaContext;
+use crate::storage_task::StorageTask;
+use crate::{
+    BoxFuture, BoxedStream, Leadership, RaftConfig, RaftStatus, ReplicaEnvironment, ReplicaId, StoredRecord, network,
+};
 
-/// The futures that run a replica. Dropping them stops it.
-pub struct Tasks {
+/// The futures that run a replica. Dropping them stops the replica.
+pub struct RaftTasks {
     /// Runs the consensus algorithm and blocks on the disk, so it needs its own thread. It needs no tokio runtime, and
     /// finishes when `network` is dropped.
     pub storage: BoxFuture<'static, ()>,
@@ -18,39 +20,48 @@ pub struct Tasks {
     pub network: BoxFuture<'static, ()>,
 }
 
-/// Loads a replica's log, which blocks on the disk. A replica that cannot write starts withdrawn.
+/// Loads a replica's log, and returns a handle to the replica and the tasks that run it.
+///
+/// This blocks on disk I/O. A replica that cannot write to its disk starts in the withdrawn state.
 ///
 /// # Errors
-/// The configuration is invalid, or the log is unreadable, corrupt or another replica's.
-pub fn start(config: Config, environment: Arc<dyn Environment>) -> io::Result<(Raft, Tasks)> {
+/// Fails if the configuration is invalid, or if the log is unreadable, is corrupt or belongs to another replica.
+pub fn start(config: RaftConfig, environment: Arc<dyn ReplicaEnvironment>) -> io::Result<(Raft, RaftTasks)> {
     config.validate()?;
-    let shared = Arc::new(Shared::new(config, environment));
-    let replica = Replica::start(shared.clone())?;
-    let tasks = Tasks { storage: Box::pin(replica.run()), network: Box::pin(network::run(shared.clone())) };
-    Ok((Raft(shared), tasks))
+    let context = Arc::new(ReplicaContext::new(config, environment));
+    let storage_task = StorageTask::start(context.clone())?;
+    let tasks = RaftTasks { storage: Box::pin(storage_task.run()), network: Box::pin(network::run(context.clone())) };
+    Ok((Raft(context), tasks))
 }
 
 /// A handle to a replica.
 #[derive(Clone)]
-pub struct Raft(pub(crate) Arc<Shared>);
+pub struct Raft(pub(crate) Arc<ReplicaContext>);
 
 impl Raft {
-    /// Returns a channel with the replica's state.
-    pub fn state(&self) -> watch::Receiver<State> {
-        self.0.state.subscribe()
+    /// Subscribes to the replica's status.
+    pub fn status(&self) -> watch::Receiver<RaftStatus> {
+        self.0.status.subscribe()
     }
 
-    /// Waits until this replica leads and has committed an entry of its own term, so that [`State::committed`] covers
-    /// everything that earlier leaders committed. Returns at most once per term. Cancel-safe.
-    pub async fn lead(&self) -> Leadership {
-        self.0.unclaimed.wait_for(|unclaimed| unclaimed.take().filter(|leadership| !leadership.is_lost())).await
-    }
-
-    /// Reads consecutive committed entries from the zero-based position `from`: about `max_bytes`, not counting large
-    /// bodies, but at least one entry if there is any. The entry that starts each term has an empty header.
+    /// Waits until this replica is the leader and has committed an entry in its own term. At that point,
+    /// [`RaftStatus::committed`] includes all entries that earlier leaders committed.
     ///
-    /// This blocks on the disk, but never waits for a sync. It also works while the replica is withdrawn.
-    pub fn read(&self, from: u64, max_bytes: usize) -> io::Result<Vec<Stored>> {
+    /// Returns at most once per term. Cancel-safe.
+    pub async fn wait_for_leadership(&self) -> Leadership {
+        self.0
+            .unclaimed_leadership
+            .wait_for(|unclaimed| unclaimed.take().filter(|leadership| !leadership.is_lost()))
+            .await
+    }
+
+    /// Reads consecutive committed entries, starting at the zero-based position `from`.
+    ///
+    /// Returns about `max_bytes` of entries, not counting large bodies, and at least one entry if any is available. The
+    /// first entry of each term has an empty header.
+    ///
+    /// This blocks on disk I/O, but never waits for a sync. It also works while the replica is withdrawn.
+    pub fn read(&self, from: u64, max_bytes: usize) -> io::Result<Vec<StoredRecord>> {
         self.0.log.read_committed(from, max_bytes)
     }
 
@@ -58,8 +69,8 @@ impl Raft {
     /// connection replaces it or the replica stops.
     ///
     /// # Errors
-    /// The connection fails or falls silent, or the peer is unknown or breaks the protocol.
-    pub async fn serve(&self, from: ReplicaId, stream: Stream) -> io::Result<()> {
+    /// Fails if the connection breaks or times out, or if the peer is unknown or violates the protocol.
+    pub async fn serve(&self, from: ReplicaId, stream: BoxedStream) -> io::Result<()> {
         network::serve(&self.0, from, stream).await
     }
 }
@@ -70,7 +81,7 @@ impl fmt::Debug for Raft {
     }
 }
 
-impl fmt::Debug for Tasks {
+impl fmt::Debug for RaftTasks {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.debug_struct("Tasks").finish_non_exhaustive()
     }

@@ -1,25 +1,29 @@
 //! A Raft group with fixed membership: a replicated log, leader election and a leader lease.
 //!
-//! [`start`] returns a [`Raft`] handle and two [`Tasks`] for the caller to run. Files, the clock and connections come
-//! from an [`Environment`], and randomness from [`Config::seed`], so a simulator can run this code deterministically.
+//! [`start`] returns a [`Raft`] handle and the [`RaftTasks`] that the caller must run. Files, the clock and connections
+//! come from a [`ReplicaEnvironment`], and randomness from [`RaftConfig::seed`], so a simulator can run this code
+//! deterministically.
 //!
-//! A replica whose disk fails, or whose leader resigns, *withdraws*: it takes no part in the group, and rejoins by
-//! itself once it can write again. One that has lost its files must never return, because it has forgotten its votes.
+//! A replica *withdraws* if its disk fails or if it resigns as leader: it stops participating in the group, and rejoins
+//! automatically once it can write again. A replica that has lost its files must never rejoin, because it no longer
+//! knows how it voted.
 //!
-//! The log is never compacted: downloads read it from the start, and it is deleted with the batch.
+//! The log is never compacted. Downloading a batch reads the log from the start, and the log is deleted with the batch.
 //!
-//! The protocol is that of raft-rs, which does no I/O and so keeps the simulation cheap; openraft's runtime crates had no stable
-//! release. The build of raft-rs has no `protoc` for Apple silicon, and a Mac is never a host, so this crate is built only for Linux.
+//! The consensus algorithm comes from raft-rs, which does no I/O and is therefore cheap to simulate. The alternative,
+//! openraft, had no stable release of its runtime crates. This crate is built only for Linux: the raft-rs build script
+//! has no `protoc` binary for Apple silicon, and a Mac is never a host.
 //!
 //! # Layout
-//! - `handle`, `leadership`, `environment`: the API.
-//! - `replica`: the storage task, which withdraws and rejoins. `node` drives raft-rs for it.
-//! - `network`: connections and ticks. `wire` is the message format.
-//! - `shared`, `queue`, `signal`: what the handles and tasks share.
-//! - `log`: the files.
+//! - `handle`, `leadership`, `environment`: the public API.
+//! - `storage_task`: the task that writes the log, withdraws and rejoins. It drives raft-rs through `node`.
+//! - `network`: the task that maintains connections and produces ticks. `wire` defines the message format.
+//! - `context`, `queue`, `watch_cell`: the state that the handles and tasks share.
+//! - `log`: the on-disk log.
 
 #![cfg(target_os = "linux")]
 
+mod context;
 mod environment;
 mod handle;
 mod leadership;
@@ -27,16 +31,15 @@ mod log;
 mod network;
 mod node;
 mod queue;
-mod replica;
-mod shared;
-mod signal;
+mod storage_task;
+mod watch_cell;
 mod wire;
 
-pub use environment::{BoxFuture, Config, Duplex, Environment, ReplicaId, Stream};
-pub use handle::{Raft, Tasks, start};
-pub use leadership::{LEASE, Leadership};
-pub use log::{MAX_RECORD_BYTES, Record, Stored};
-pub use shared::State;
+pub use context::RaftStatus;
+pub use environment::{BoxFuture, BoxedStream, Duplex, RaftConfig, ReplicaEnvironment, ReplicaId};
+pub use handle::{Raft, RaftTasks, start};
+pub use leadership::{LEASE_DURATION, Leadership};
+pub use log::{LogRecord, MAX_RECORD_BYTES, StoredRecord};
 
 #[cfg(test)]
 mod fuzz;

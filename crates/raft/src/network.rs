@@ -1,8 +1,9 @@
-//! Connections to peers, and the timers of the storage task.
+//! The network task, which maintains the connections to peers and drives the timers of the storage task.
 //!
-//! A connection carries messages in one direction. The sender writes a greeting, then length-prefixed messages, and a
-//! zero length when it is idle. The receiver writes one byte per interval. Either end gives up when the other is silent,
-//! because TCP can take minutes to notice a dead peer or a repaired network.
+//! A connection carries messages in one direction. The sender writes a greeting followed by length-prefixed messages,
+//! and writes a zero length as a keepalive when idle. The receiver writes one keepalive byte per interval. Either end
+//! closes the connection when it stops receiving data, because TCP can take minutes to detect a dead peer or to recover
+//! from an outage.
 
 use std::convert::Infallible;
 use std::io;
@@ -14,23 +15,23 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, B
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::queue::Outbox;
-use crate::shared::{Incoming, Link, Peer, Shared};
-use crate::wire::{Lane, MAX_MESSAGE_BYTES, Message};
-use crate::{ReplicaId, Stream};
+use crate::context::{IncomingConnections, PeerLink, RaftPeer, ReplicaContext};
+use crate::queue::PeerOutbox;
+use crate::wire::{Lane, MAX_MESSAGE_BYTES, RaftMessage};
+use crate::{BoxedStream, ReplicaId};
 
-const TICK: Duration = Duration::from_millis(100);
+const TICK_INTERVAL: Duration = Duration::from_millis(100);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
-const SILENCE_TIMEOUT: Duration = Duration::from_secs(4);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Long enough for a TLS handshake between busy hosts.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const MIN_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Stops the storage task and the incoming connections when it is dropped.
-struct StopGuard(Arc<Shared>);
+struct ShutdownGuard(Arc<ReplicaContext>);
 
-impl Drop for StopGuard {
+impl Drop for ShutdownGuard {
     fn drop(&mut self) {
         self.0.inbox.update(|inbox| inbox.is_closed = true);
         for peer in &self.0.peers {
@@ -42,22 +43,22 @@ impl Drop for StopGuard {
 }
 
 /// Returns the network task.
-pub(crate) fn run(shared: Arc<Shared>) -> impl Future<Output = ()> {
-    // Created outside the future, so that it also works if the future is never polled.
-    let guard = StopGuard(shared);
+pub(crate) fn run(context: Arc<ReplicaContext>) -> impl Future<Output = ()> {
+    // Create the guard outside the future, so that it is dropped even if the future is never polled.
+    let guard = ShutdownGuard(context);
     async move {
-        let shared = &guard.0;
+        let context = &guard.0;
         let mut tasks = JoinSet::new();
-        for position in 0..shared.peers.len() {
+        for peer_index in 0..context.peers.len() {
             for lane in Lane::ALL {
-                let shared = shared.clone();
-                tasks.spawn(async move { keep_connected(&shared, &shared.peers[position], lane).await });
+                let context = context.clone();
+                tasks.spawn(async move { maintain_connection(&context, &context.peers[peer_index], lane).await });
             }
         }
-        tasks.spawn(group_proposals(shared.clone()));
+        tasks.spawn(batch_proposals(context.clone()));
         loop {
-            sleep(TICK).await;
-            shared.inbox.update(|inbox| inbox.has_tick = true);
+            sleep(TICK_INTERVAL).await;
+            context.inbox.update(|inbox| inbox.has_tick = true);
             if let Some(Err(error)) = tasks.try_join_next()
                 && let Ok(panic) = error.try_into_panic()
             {
@@ -67,68 +68,71 @@ pub(crate) fn run(shared: Arc<Shared>) -> impl Future<Output = ()> {
     }
 }
 
-/// Wakes the storage task for proposals. Each round costs every replica a sync, so a busy leader lets them accumulate.
-async fn group_proposals(shared: Arc<Shared>) {
-    let mut group_commit = GroupCommit::new(shared.environment.uptime());
+/// Wakes the storage task when proposals are queued. Each batch costs every replica a sync, so a busy leader delays the
+/// wakeup to collect more proposals.
+async fn batch_proposals(context: Arc<ReplicaContext>) {
+    let mut group_commit = GroupCommit::new(context.environment.uptime());
     loop {
-        shared.proposed.notified().await;
-        if let Some(delay) = group_commit.delay(shared.environment.uptime()) {
+        context.proposal_queued.notified().await;
+        if let Some(delay) = group_commit.next_sync_delay(context.environment.uptime()) {
             sleep(delay).await;
         }
-        shared.inbox.update(|inbox| inbox.has_request = true);
+        context.inbox.update(|inbox| inbox.has_leader_request = true);
     }
 }
 
-async fn keep_connected(shared: &Shared, peer: &Peer, lane: Lane) {
+async fn maintain_connection(context: &ReplicaContext, peer: &RaftPeer, lane: Lane) {
     let link = peer.link(lane);
     let mut retry_interval = MIN_RETRY_INTERVAL;
     loop {
         let started = Instant::now();
-        match within(CONNECT_TIMEOUT, connect(shared, peer.id, lane)).await {
+        match with_timeout(CONNECT_TIMEOUT, connect(context, peer.id, lane)).await {
             Ok(stream) => {
-                set_connected(shared, peer, lane, Ok(()));
+                update_link_status(context, peer, lane, Ok(()));
                 let Err(error) = send(link, stream).await;
-                set_connected(shared, peer, lane, Err(error));
+                update_link_status(context, peer, lane, Err(error));
                 retry_interval = MIN_RETRY_INTERVAL;
             }
-            Err(error) => tracing::debug!(replica = shared.config.id, peer = peer.id, %error, "cannot connect"),
+            Err(error) => tracing::debug!(replica = context.config.id, peer = peer.id, %error, "cannot connect"),
         }
-        // The minimum always applies: two replicas whose connections fail at once would otherwise spin.
+        // Always wait for the minimum interval. Otherwise, two replicas whose connections fail immediately would keep
+        // waking each other in a busy loop.
         sleep(MIN_RETRY_INTERVAL).await;
-        let _ = timeout_at(started + retry_interval, link.peer_is_up.notified()).await;
+        let _ = timeout_at(started + retry_interval, link.peer_connected.notified()).await;
         retry_interval = MAX_RETRY_INTERVAL.min(2 * retry_interval);
     }
 }
 
-/// Opens a connection and waits for the first keepalive, which shows that the peer serves it.
-async fn connect(shared: &Shared, to: ReplicaId, lane: Lane) -> io::Result<Stream> {
-    let mut stream = shared.environment.connect(to).await?;
+/// Opens a connection and waits for the first keepalive, which confirms that the peer has accepted it.
+async fn connect(context: &ReplicaContext, to: ReplicaId, lane: Lane) -> io::Result<BoxedStream> {
+    let mut stream = context.environment.connect(to).await?;
     stream.write_all(&lane.greeting()).await?;
     stream.flush().await?;
     stream.read_u8().await?;
     Ok(stream)
 }
 
-fn set_connected(shared: &Shared, peer: &Peer, lane: Lane, status: io::Result<()>) {
-    peer.link(lane).outbox.lock().reset(status.is_ok());
-    shared.inbox.update(|inbox| inbox.has_link_change = true);
+fn update_link_status(context: &ReplicaContext, peer: &RaftPeer, lane: Lane, result: io::Result<()>) {
+    peer.link(lane).outbox.lock().reset(result.is_ok());
+    context.inbox.update(|inbox| inbox.has_link_change = true);
     let mut has_changed = false;
-    shared.publish(|state| {
-        let unreachable = shared.peers.iter().filter(|peer| !peer.is_reachable()).map(|peer| peer.id).collect();
-        has_changed = state.unreachable != unreachable;
-        state.unreachable = unreachable;
+    context.publish(|status| {
+        let unreachable = context.peers.iter().filter(|peer| !peer.is_reachable()).map(|peer| peer.id).collect();
+        has_changed = status.unreachable_peers != unreachable;
+        status.unreachable_peers = unreachable;
     });
-    let replica = shared.config.id;
+    let replica = context.config.id;
     let peer = peer.id;
-    match status {
+    match result {
         Ok(()) if has_changed => tracing::info!(replica, peer, "connected to a peer"),
         Err(error) if has_changed => tracing::info!(replica, peer, %error, "lost a peer"),
         _ => {}
     }
 }
 
-/// Sends queued messages until the connection fails. The receiver's keepalives are the timeout for the writes.
-async fn send(link: &Link, stream: Stream) -> io::Result<Infallible> {
+/// Sends queued messages until the connection fails. Writes need no timeout, because missing keepalives reveal a dead
+/// receiver.
+async fn send(link: &PeerLink, stream: BoxedStream) -> io::Result<Infallible> {
     let (mut reader, writer) = tokio::io::split(stream);
     let read_keepalives = async {
         loop {
@@ -142,49 +146,55 @@ async fn send(link: &Link, stream: Stream) -> io::Result<Infallible> {
     }
 }
 
-async fn write_messages(link: &Link, mut writer: impl AsyncWrite + Unpin) -> io::Result<Infallible> {
+async fn write_messages(link: &PeerLink, mut writer: impl AsyncWrite + Unpin) -> io::Result<Infallible> {
     loop {
-        match timeout(KEEPALIVE_INTERVAL, link.outbox.wait_for(Outbox::pop)).await {
+        match timeout(KEEPALIVE_INTERVAL, link.outbox.wait_for(PeerOutbox::pop)).await {
             Ok(message) => writer.write_all(&message.encode()).await?,
             Err(_) => writer.write_u32_le(0).await?,
         }
-        if link.outbox.lock().bytes() == 0 {
+        if link.outbox.lock().queued_bytes() == 0 {
             writer.flush().await?;
         }
     }
 }
 
 /// Receives messages until the connection fails or is replaced.
-pub(crate) async fn serve(shared: &Shared, from: ReplicaId, mut stream: Stream) -> io::Result<()> {
-    let peer = shared.peer(from).ok_or_else(|| invalid(format!("replica {from} is not a peer in this Raft group")))?;
+pub(crate) async fn serve(context: &ReplicaContext, from: ReplicaId, mut stream: BoxedStream) -> io::Result<()> {
+    let peer =
+        context.peer(from).ok_or_else(|| protocol_error(format!("replica {from} is not a peer in this Raft group")))?;
     let mut greeting = [0; 2];
     read_exact(&mut stream, &mut greeting).await?;
     let lane = Lane::ALL.into_iter().find(|lane| lane.greeting() == greeting);
-    let link = peer.link(lane.ok_or_else(|| invalid(format!("replica {from} uses another Raft protocol")))?);
-    let number = link.incoming.update(|incoming| {
-        incoming.count += 1;
-        incoming.count
+    let link = peer.link(lane.ok_or_else(|| protocol_error(format!("replica {from} uses another Raft protocol")))?);
+    let generation = link.incoming.update(|incoming| {
+        incoming.generation += 1;
+        incoming.generation
     });
-    link.peer_is_up.notify_one();
-    let is_obsolete = |incoming: &mut Incoming| (incoming.is_closed || incoming.count != number).then_some(());
+    link.peer_connected.notify_one();
+    let is_obsolete =
+        |incoming: &mut IncomingConnections| (incoming.is_closed || incoming.generation != generation).then_some(());
     let (reader, writer) = tokio::io::split(stream);
     tokio::select! {
         biased;
         () = link.incoming.wait_for(is_obsolete) => Ok(()),
         Err(error) = write_keepalives(writer) => Err(error),
-        Err(error) = read_messages(shared, from, BufReader::new(reader)) => Err(error),
+        Err(error) = read_messages(context, from, BufReader::new(reader)) => Err(error),
     }
 }
 
 async fn write_keepalives(mut writer: impl AsyncWrite + Unpin) -> io::Result<Infallible> {
     loop {
-        within(SILENCE_TIMEOUT, writer.write_u8(0)).await?;
-        within(SILENCE_TIMEOUT, writer.flush()).await?;
+        with_timeout(IDLE_TIMEOUT, writer.write_u8(0)).await?;
+        with_timeout(IDLE_TIMEOUT, writer.flush()).await?;
         sleep(KEEPALIVE_INTERVAL).await;
     }
 }
 
-async fn read_messages(shared: &Shared, from: ReplicaId, mut reader: impl AsyncRead + Unpin) -> io::Result<Infallible> {
+async fn read_messages(
+    context: &ReplicaContext,
+    from: ReplicaId,
+    mut reader: impl AsyncRead + Unpin,
+) -> io::Result<Infallible> {
     loop {
         let mut length = [0; 4];
         read_exact(&mut reader, &mut length).await?;
@@ -193,18 +203,18 @@ async fn read_messages(shared: &Shared, from: ReplicaId, mut reader: impl AsyncR
             length @ ..=MAX_MESSAGE_BYTES => {
                 let mut bytes = vec![0; length];
                 read_exact(&mut reader, &mut bytes).await?;
-                let message = Message::decode(&bytes)?;
-                shared.inbox.update(|inbox| inbox.push(from, message));
+                let message = RaftMessage::decode(&bytes)?;
+                context.inbox.update(|inbox| inbox.push(from, message));
             }
-            length => return Err(invalid(format!("a Raft message of {length} bytes is too long"))),
+            length => return Err(protocol_error(format!("a Raft message of {length} bytes is too long"))),
         }
     }
 }
 
-/// Fills the buffer. The timeout applies to each read, so that a long message can cross a slow network.
+/// Fills the buffer. The timeout applies to each read, so that a large message does not time out on a slow network.
 async fn read_exact(reader: &mut (impl AsyncRead + Unpin), mut buffer: &mut [u8]) -> io::Result<()> {
     while !buffer.is_empty() {
-        match within(SILENCE_TIMEOUT, reader.read(buffer)).await? {
+        match with_timeout(IDLE_TIMEOUT, reader.read(buffer)).await? {
             0 => return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the peer closed the connection")),
             count => buffer = &mut buffer[count..],
         }
@@ -212,10 +222,10 @@ async fn read_exact(reader: &mut (impl AsyncRead + Unpin), mut buffer: &mut [u8]
     Ok(())
 }
 
-async fn within<T>(limit: Duration, operation: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+async fn with_timeout<T>(limit: Duration, operation: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     timeout(limit, operation).await.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the peer does not respond"))?
 }
 
-fn invalid(message: String) -> io::Error {
+fn protocol_error(message: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, message)
 }

@@ -4,9 +4,9 @@
 use std::collections::VecDeque;
 
 use crate::ReplicaId;
-use crate::wire::{Lane, Message};
+use crate::wire::{Lane, RaftMessage};
 
-/// Returns the capacity of a queue. That of the bulk lane holds a full replication window of large records.
+/// Returns the queue capacity for a lane. The bulk lane can hold a full window of in-flight appends with large records.
 fn capacity_bytes(lane: Lane) -> usize {
     match lane {
         Lane::Control => 256 << 10,
@@ -14,60 +14,61 @@ fn capacity_bytes(lane: Lane) -> usize {
     }
 }
 
-/// Everything that has happened since the storage task last checked.
+/// The messages and events that the storage task has not processed yet.
 #[derive(Debug, Default)]
-pub(crate) struct Inbox {
-    pub(crate) messages: Vec<(ReplicaId, Message)>,
+pub(crate) struct StorageInbox {
+    pub(crate) messages: Vec<(ReplicaId, RaftMessage)>,
     lane_bytes: [usize; 2],
-    /// Ticks do not accumulate: a burst after a slow sync would start a needless election.
+    /// Whether a tick is due. Ticks are coalesced, because a burst of them after a slow sync would trigger a spurious
+    /// election.
     pub(crate) has_tick: bool,
-    /// A connection to a peer was established or lost.
+    /// Whether a connection to a peer was established or lost.
     pub(crate) has_link_change: bool,
-    /// The leadership has proposals, or has resigned.
-    pub(crate) has_request: bool,
-    /// The network task has been dropped.
+    /// Whether the leader has queued proposals or resigned.
+    pub(crate) has_leader_request: bool,
+    /// Whether the network task has been dropped.
     pub(crate) is_closed: bool,
 }
 
-impl Inbox {
-    pub(crate) fn push(&mut self, from: ReplicaId, message: Message) {
+impl StorageInbox {
+    pub(crate) fn push(&mut self, from: ReplicaId, message: RaftMessage) {
         let lane = message.lane();
-        let weight_bytes = message.weight_bytes();
-        if self.lane_bytes[lane as usize] + weight_bytes <= capacity_bytes(lane) {
-            self.lane_bytes[lane as usize] += weight_bytes;
+        let message_bytes = message.memory_bytes();
+        if self.lane_bytes[lane as usize] + message_bytes <= capacity_bytes(lane) {
+            self.lane_bytes[lane as usize] += message_bytes;
             self.messages.push((from, message));
         }
     }
 
-    /// Takes the content, if there is any.
+    /// Takes all pending messages and events. Returns `None` if there are none.
     pub(crate) fn take(&mut self) -> Option<Self> {
-        let has_event = self.has_tick || self.has_link_change || self.has_request || self.is_closed;
+        let has_event = self.has_tick || self.has_link_change || self.has_leader_request || self.is_closed;
         (has_event || !self.messages.is_empty()).then(|| std::mem::take(self))
     }
 }
 
-/// Messages that wait for one connection. It holds none while the connection is down.
+/// The send queue of one connection. It stays empty while the connection is down.
 #[derive(Debug, Default)]
-pub(crate) struct Outbox {
-    messages: VecDeque<Message>,
-    bytes: usize,
+pub(crate) struct PeerOutbox {
+    messages: VecDeque<RaftMessage>,
+    queued_bytes: usize,
     is_connected: bool,
 }
 
-impl Outbox {
-    /// Returns false if the message was dropped.
-    pub(crate) fn push(&mut self, message: Message) -> bool {
-        let bytes = self.bytes + message.weight_bytes();
-        let is_accepted = self.is_connected && bytes <= capacity_bytes(message.lane());
+impl PeerOutbox {
+    /// Queues a message. Returns false if the message was dropped because the queue is full or the connection is down.
+    pub(crate) fn push(&mut self, message: RaftMessage) -> bool {
+        let total_bytes = self.queued_bytes + message.memory_bytes();
+        let is_accepted = self.is_connected && total_bytes <= capacity_bytes(message.lane());
         if is_accepted {
-            self.bytes = bytes;
+            self.queued_bytes = total_bytes;
             self.messages.push_back(message);
         }
         is_accepted
     }
 
-    pub(crate) fn pop(&mut self) -> Option<Message> {
-        self.messages.pop_front().inspect(|message| self.bytes -= message.weight_bytes())
+    pub(crate) fn pop(&mut self) -> Option<RaftMessage> {
+        self.messages.pop_front().inspect(|message| self.queued_bytes -= message.memory_bytes())
     }
 
     /// Drops all messages and records the state of the connection.
@@ -79,7 +80,7 @@ impl Outbox {
         self.is_connected
     }
 
-    pub(crate) fn bytes(&self) -> usize {
-        self.bytes
+    pub(crate) fn queued_bytes(&self) -> usize {
+        self.queued_bytes
     }
 }

@@ -7,14 +7,15 @@ use raft::eraftpb::{self, MessageType};
 use serde::{Deserialize, Serialize};
 
 use crate::ReplicaId;
-use crate::log::{MAX_COUNTER, MAX_RECORD_BYTES, OVERHEAD_BYTES};
+use crate::log::{MAX_RECORD_BYTES, MAX_TERM_OR_INDEX, OVERHEAD_BYTES};
 
 /// Maximum length of an encoded message. The longest is an append with a single record.
 pub(crate) const MAX_MESSAGE_BYTES: usize = MAX_RECORD_BYTES + 1024;
-/// The context by which raft-rs marks a vote request that follows a handover.
-const HANDOVER: &[u8] = b"CampaignTransfer";
+/// The `context` value with which raft-rs marks a vote request that follows a handover (leadership transfer).
+const HANDOVER_CONTEXT: &[u8] = b"CampaignTransfer";
 
-/// One of the two connections to a peer. They are separate so that bulk data never delays an election or the lease.
+/// One of the two connections to a peer. Control messages have their own connection, so that log entries never delay an
+/// election or a lease renewal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Lane {
     Control,
@@ -31,12 +32,12 @@ impl Lane {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Message {
+pub(crate) struct RaftMessage {
     pub(crate) term: u64,
-    pub(crate) body: Body,
+    pub(crate) body: MessageBody,
 }
 
-/// Identifies a log entry. Both fields are zero before the first entry.
+/// Identifies a log entry. Both fields are zero for the position before the first entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct EntryId {
     index: u64,
@@ -44,25 +45,26 @@ pub(crate) struct EntryId {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Entry {
+pub(crate) struct WireEntry {
     term: u64,
     header: Bytes,
     body: Bytes,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Body {
+pub(crate) enum MessageBody {
     Append {
         previous: EntryId,
         commit: u64,
-        entries: Vec<Entry>,
+        entries: Vec<WireEntry>,
     },
     AppendResponse {
         index: u64,
         commit: u64,
         conflict: Option<EntryId>,
     },
-    /// `sent_ns` is the leader's uptime. The response repeats it, which renews the lease.
+    /// `sent_ns` is the leader's uptime when it sent the heartbeat. The response echoes it, which lets the leader renew
+    /// its lease.
     Heartbeat {
         commit: u64,
         sent_ns: u64,
@@ -82,29 +84,30 @@ pub(crate) enum Body {
         is_granted: bool,
         commit: EntryId,
     },
-    /// Asks the receiver to start an election at once.
+    /// Transfers leadership by asking the receiver to start an election immediately.
     Handover,
 }
 
-impl Message {
+impl RaftMessage {
     pub(crate) fn lane(&self) -> Lane {
         match self.body {
-            // A handover must not overtake the entries that its receiver needs to win.
-            Body::Append { .. } | Body::Handover => Lane::Bulk,
+            // A handover shares the lane of the appends, so that it cannot overtake the entries that its receiver needs
+            // to win the election.
+            MessageBody::Append { .. } | MessageBody::Handover => Lane::Bulk,
             _ => Lane::Control,
         }
     }
 
-    /// Estimates the memory that the message takes.
-    pub(crate) fn weight_bytes(&self) -> usize {
-        let entries = if let Body::Append { entries, .. } = &self.body { &entries[..] } else { &[] };
+    /// Estimates the memory usage of the message.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        let entries = if let MessageBody::Append { entries, .. } = &self.body { &entries[..] } else { &[] };
         OVERHEAD_BYTES
             + entries.iter().map(|entry| OVERHEAD_BYTES + entry.header.len() + entry.body.len()).sum::<usize>()
     }
 
-    /// Encodes the message after its length, a little-endian u32.
+    /// Encodes the message, prefixed with its length as a little-endian `u32`.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut frame = Vec::with_capacity(self.weight_bytes());
+        let mut frame = Vec::with_capacity(self.memory_bytes());
         frame.extend_from_slice(&[0; 4]);
         let mut frame = postcard::to_extend(self, frame).expect("a vector accepts any message");
         let length = frame.len() as u32 - 4;
@@ -112,59 +115,64 @@ impl Message {
         frame
     }
 
-    /// Decodes the bytes after the length, and rejects a message that no correct replica sends.
+    /// Decodes a message without its length prefix. Rejects messages that a correct replica would never send.
     pub(crate) fn decode(bytes: &[u8]) -> io::Result<Self> {
         let message = postcard::from_bytes(bytes).ok().filter(Self::is_valid);
         message.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "invalid Raft message"))
     }
 
     fn is_valid(&self) -> bool {
-        let is_possible =
-            |id: &EntryId| id.index < MAX_COUNTER && id.term <= self.term && (id.index == 0) == (id.term == 0);
+        let is_valid_id =
+            |id: &EntryId| id.index < MAX_TERM_OR_INDEX && id.term <= self.term && (id.index == 0) == (id.term == 0);
         let is_body_valid = match &self.body {
-            Body::Append { previous, entries, .. } => {
+            MessageBody::Append { previous, entries, .. } => {
                 let terms = entries.iter().map(|entry| entry.term);
-                is_possible(previous)
+                is_valid_id(previous)
                     && [previous.term.max(1)].into_iter().chain(terms).chain([self.term]).is_sorted()
                     && entries.iter().all(|entry| entry.header.len() + entry.body.len() <= MAX_RECORD_BYTES)
             }
-            Body::AppendResponse { conflict, .. } => conflict.as_ref().is_none_or(is_possible),
-            Body::Vote { last, commit, .. } => is_possible(last) && is_possible(commit),
-            Body::VoteResponse { commit, .. } => is_possible(commit),
-            Body::Heartbeat { .. } | Body::HeartbeatResponse { .. } | Body::Handover => true,
+            MessageBody::AppendResponse { conflict, .. } => conflict.as_ref().is_none_or(is_valid_id),
+            MessageBody::Vote { last, commit, .. } => is_valid_id(last) && is_valid_id(commit),
+            MessageBody::VoteResponse { commit, .. } => is_valid_id(commit),
+            MessageBody::Heartbeat { .. } | MessageBody::HeartbeatResponse { .. } | MessageBody::Handover => true,
         };
-        is_body_valid && (1..MAX_COUNTER).contains(&self.term)
+        is_body_valid && (1..MAX_TERM_OR_INDEX).contains(&self.term)
     }
 
-    /// Converts an outgoing message. Returns `None` for the features of raft-rs that are not used.
+    /// Converts an outgoing raft-rs message. Returns `None` for message types that this crate does not use.
     pub(crate) fn from_raft(message: eraftpb::Message, now_ns: u64) -> Option<Self> {
         let eraftpb::Message { msg_type, term, index, commit, reject, .. } = message;
-        let entry = EntryId { index, term: message.log_term };
-        let committed = EntryId { index: commit, term: message.commit_term };
+        let entry_id = EntryId { index, term: message.log_term };
+        let commit_id = EntryId { index: commit, term: message.commit_term };
         let body = match msg_type {
             MessageType::MsgAppend => {
                 let convert =
-                    |entry: eraftpb::Entry| Entry { term: entry.term, header: entry.context, body: entry.data };
-                Body::Append { previous: entry, commit, entries: message.entries.into_iter().map(convert).collect() }
+                    |entry: eraftpb::Entry| WireEntry { term: entry.term, header: entry.context, body: entry.data };
+                MessageBody::Append {
+                    previous: entry_id,
+                    commit,
+                    entries: message.entries.into_iter().map(convert).collect(),
+                }
             }
             MessageType::MsgAppendResponse => {
-                let conflict = reject.then_some(EntryId { index: message.reject_hint, ..entry });
-                Body::AppendResponse { index, commit, conflict }
+                let conflict = reject.then_some(EntryId { index: message.reject_hint, ..entry_id });
+                MessageBody::AppendResponse { index, commit, conflict }
             }
-            MessageType::MsgHeartbeat => Body::Heartbeat { commit, sent_ns: now_ns },
-            MessageType::MsgHeartbeatResponse => {
-                Body::HeartbeatResponse { commit, sent_ns: u64::from_le_bytes(message.context[..].try_into().ok()?) }
-            }
-            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => Body::Vote {
-                is_pre_vote: msg_type == MessageType::MsgRequestPreVote,
-                is_handover: message.context == HANDOVER,
-                last: entry,
-                commit: committed,
+            MessageType::MsgHeartbeat => MessageBody::Heartbeat { commit, sent_ns: now_ns },
+            MessageType::MsgHeartbeatResponse => MessageBody::HeartbeatResponse {
+                commit,
+                sent_ns: u64::from_le_bytes(message.context[..].try_into().ok()?),
             },
-            MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse => Body::VoteResponse {
+            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => MessageBody::Vote {
+                is_pre_vote: msg_type == MessageType::MsgRequestPreVote,
+                is_handover: message.context == HANDOVER_CONTEXT,
+                last: entry_id,
+                commit: commit_id,
+            },
+            MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse => MessageBody::VoteResponse {
                 is_pre_vote: msg_type == MessageType::MsgRequestPreVoteResponse,
                 is_granted: !reject,
-                commit: committed,
+                commit: commit_id,
             },
             _ => return None,
         };
@@ -174,11 +182,11 @@ impl Message {
     pub(crate) fn into_raft(self, from: ReplicaId, to: ReplicaId) -> eraftpb::Message {
         let mut message = eraftpb::Message { from: from.into(), to: to.into(), term: self.term, ..Default::default() };
         message.msg_type = match self.body {
-            Body::Append { previous, commit, entries } => {
+            MessageBody::Append { previous, commit, entries } => {
                 message.index = previous.index;
                 message.log_term = previous.term;
                 message.commit = commit;
-                let convert = |(Entry { term, header, body }, index)| eraftpb::Entry {
+                let convert = |(WireEntry { term, header, body }, index)| eraftpb::Entry {
                     index,
                     term,
                     context: header,
@@ -188,7 +196,7 @@ impl Message {
                 message.entries = entries.into_iter().zip(previous.index + 1..).map(convert).collect();
                 MessageType::MsgAppend
             }
-            Body::AppendResponse { index, commit, conflict } => {
+            MessageBody::AppendResponse { index, commit, conflict } => {
                 message.index = index;
                 message.commit = commit;
                 if let Some(conflict) = conflict {
@@ -198,33 +206,33 @@ impl Message {
                 }
                 MessageType::MsgAppendResponse
             }
-            Body::Heartbeat { commit, sent_ns } => {
+            MessageBody::Heartbeat { commit, sent_ns } => {
                 // raft-rs copies the context into its response.
                 message.commit = commit;
                 message.context = Bytes::copy_from_slice(&sent_ns.to_le_bytes());
                 MessageType::MsgHeartbeat
             }
-            Body::HeartbeatResponse { commit, .. } => {
+            MessageBody::HeartbeatResponse { commit, .. } => {
                 message.commit = commit;
                 MessageType::MsgHeartbeatResponse
             }
-            Body::Vote { is_pre_vote, is_handover, last, commit } => {
+            MessageBody::Vote { is_pre_vote, is_handover, last, commit } => {
                 message.index = last.index;
                 message.log_term = last.term;
                 message.commit = commit.index;
                 message.commit_term = commit.term;
                 if is_handover {
-                    message.context = Bytes::from_static(HANDOVER);
+                    message.context = Bytes::from_static(HANDOVER_CONTEXT);
                 }
                 if is_pre_vote { MessageType::MsgRequestPreVote } else { MessageType::MsgRequestVote }
             }
-            Body::VoteResponse { is_pre_vote, is_granted, commit } => {
+            MessageBody::VoteResponse { is_pre_vote, is_granted, commit } => {
                 message.reject = !is_granted;
                 message.commit = commit.index;
                 message.commit_term = commit.term;
                 if is_pre_vote { MessageType::MsgRequestPreVoteResponse } else { MessageType::MsgRequestVoteResponse }
             }
-            Body::Handover => MessageType::MsgTimeoutNow,
+            MessageBody::Handover => MessageType::MsgTimeoutNow,
         };
         message
     }

@@ -1,13 +1,15 @@
 //! The HTML report of a batch, and its Prometheus metrics.
 //!
-//! The report is one self-contained file that makes no network requests. [`page()`] renders it from the journal of a running or finished
-//! batch. [`check`] and [`at_end`] implement `--report` and `--metrics`.
+//! The report is a single self-contained file that makes no network requests. [`render_html`] builds it from the
+//! journal of a running or finished batch. [`check_output_paths`] and [`write_final_reports`] implement `--report` and
+//! `--metrics`.
 //!
 //! # Layout
-//! - [`story`] reads the attempts from the journal, with wait reasons and host outages in [`chronicle`] and the manager's runs in [`lives`].
-//! - [`findings`] derives utilization, stragglers and groups of failures, and [`path`] the critical path.
-//! - [`mod@page`] and [`tables`] are the HTML templates. [`data`] is the JSON from which `page.js` draws the timeline.
-//! - [`metrics`] writes the metrics file, also while the batch runs.
+//! - [`history`] reads the attempts from the journal. [`annotations`] adds wait reasons and host outages, and
+//!   [`manager_runs`] tracks when a manager was running.
+//! - [`analysis`] derives utilization, stragglers and groups of failures. [`critical_path`] finds the critical path.
+//! - [`page`] and [`tables`] are the HTML templates. [`timeline_data`] builds the JSON that `page.js` draws.
+//! - [`metrics`] writes the metrics file, both during and after a run.
 
 #![forbid(unsafe_code)]
 #![expect(missing_docs, reason = "an internal crate: names that explain themselves have no comment")]
@@ -16,87 +18,96 @@
     reason = "module overviews link to private files, which keeps the links checked"
 )]
 
-mod chronicle;
-mod data;
-mod findings;
-mod lives;
+mod analysis;
+mod annotations;
+mod critical_path;
+mod history;
+mod manager_runs;
 pub mod metrics;
 mod page;
-mod path;
-mod story;
 mod tables;
+mod timeline_data;
 
 use std::path::Path;
 use std::time::Duration;
 
 use titan_config::Error;
-use titan_config::paths::folder_of;
-use titan_engine::sinks::outputs::{self, is_stream, write_whole};
-use titan_spec::batch::job::Target;
-use titan_spec::batch::{Batch, Printing};
+use titan_config::paths::parent_dir;
+use titan_engine::sinks::outputs::{self, is_stream, write_atomically};
+use titan_spec::batch::job::OutputTarget;
+use titan_spec::batch::{Batch, OutputSettings};
 use titan_store::dir::BatchDir;
-use titan_store::specification::refuse;
-use titan_store::view::View;
-use titan_store::{Store, Stored, now_ms};
+use titan_store::specification::reject_legacy;
+use titan_store::view::BatchView;
+use titan_store::{BatchStore, StoredBatch, now_ms};
 
-use findings::Findings;
-use metrics::Metrics;
-use story::Story;
+use analysis::BatchAnalysis;
+use history::BatchHistory;
+use metrics::MetricsFile;
 
-/// Time for which a batch that has ended waits for whoever reads its page from a pipe.
-const READER_SPAN: Duration = Duration::from_secs(10);
+/// How long a finished batch waits for progress when it writes its report to a pipe.
+const PIPE_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns the report of a batch whose journal is in `directory`. Without `recorded`, it shows no commands.
-pub fn page(batch: &Stored, recorded: Option<Batch>, directory: &Path, view: &View) -> Result<String, Error> {
-    let is_early = batch.specification(&refuse).is_err();
-    let story = Story::read(directory, recorded, view)?;
-    let findings = Findings::of(&story, directory);
-    Ok(page::render(batch, view, &story, &findings, is_early).into_string())
+/// Renders the report of a batch whose journal is in `directory`. Rerun commands are omitted if `batch_spec` is `None`.
+pub fn render_html(
+    batch: &StoredBatch,
+    batch_spec: Option<Batch>,
+    directory: &Path,
+    view: &BatchView,
+) -> Result<String, Error> {
+    let is_legacy = batch.specification(&reject_legacy).is_err();
+    let history = BatchHistory::read(directory, batch_spec, view)?;
+    let analysis = BatchAnalysis::new(&history, directory);
+    Ok(page::render(batch, view, &history, &analysis, is_legacy).into_string())
 }
 
-/// Checks before anything runs that the page and the figures can be written.
-pub fn check(Printing { report, metrics, .. }: &Printing, folder: &Path) -> Result<(), Error> {
-    for file in report.iter().chain(metrics) {
-        let problem = match outputs::check(&Target::File(file.clone()), folder) {
-            Ok(()) if metrics.as_ref() == Some(file) && is_stream(&folder.join(file)) => {
+/// Checks before the batch starts that the report and the metrics file can be written.
+pub fn check_output_paths(
+    OutputSettings { report_path, metrics_path, .. }: &OutputSettings,
+    working_dir: &Path,
+) -> Result<(), Error> {
+    for path in report_path.iter().chain(metrics_path) {
+        let message = match outputs::check_target(&OutputTarget::File(path.clone()), working_dir) {
+            Ok(()) if metrics_path.as_ref() == Some(path) && is_stream(&working_dir.join(path)) => {
                 format!(
                     "--metrics {}: cannot use a pipe because the file is rewritten periodically; use a regular file",
-                    file.display()
+                    path.display()
                 )
             }
             Ok(()) => continue,
             Err(error) => error.to_string(),
         };
-        return Err(Error::local(problem));
+        return Err(Error::local(message));
     }
     Ok(())
 }
 
-/// Writes the page and the figures that a batch was asked for, when this titan has ended its work on it.
-pub fn at_end(batch: &Batch, directory: &BatchDir, exit_code: u8) -> Result<(), Error> {
-    let Printing { report, metrics, .. } = &batch.printing;
-    if report.is_none() && metrics.is_none() {
+/// Writes the report and the metrics file at the end of a run, if the batch requests them.
+pub fn write_final_reports(batch: &Batch, directory: &BatchDir, exit_code: u8) -> Result<(), Error> {
+    let OutputSettings { report_path, metrics_path, .. } = &batch.output;
+    if report_path.is_none() && metrics_path.is_none() {
         return Ok(());
     }
-    let stored = Store::at(folder_of(directory.path())).named(directory.id().as_str())?;
-    let view = View::at_end(&stored)?;
-    // If one of them can't be written, the other one still is.
-    let figures = metrics.as_ref().map_or(Ok(()), |file| {
-        let end = metrics::End { exit_code, at_ms: now_ms() };
-        let written = Metrics::of(&stored, batch.folder.join(file)).write(&view.live, Some(end));
-        written.map_err(|error| Error::local(format!("cannot write {error}")))
+    let stored = BatchStore::new(parent_dir(directory.path())).resolve(directory.id().as_str())?;
+    let view = BatchView::load_after_exit(&stored)?;
+    // Defer a metrics error, so that the report is still written.
+    let metrics_result = metrics_path.as_ref().map_or(Ok(()), |path| {
+        let exit = metrics::RunExit { exit_code, at_ms: now_ms() };
+        let result = MetricsFile::new(&stored, batch.working_dir.join(path)).write(&view.progress, Some(exit));
+        result.map_err(|error| Error::local(format!("cannot write {error}")))
     });
-    if let Some(file) = report {
-        // A batch in the legacy format was converted when it was opened.
-        let recorded = stored.specification(&refuse).map_or_else(|_| batch.clone(), |recorded| recorded.batch);
-        let page = page(&stored, Some(recorded), &stored.path, &view)?;
-        write(&stored, &page, &batch.folder.join(file), READER_SPAN)?;
+    if let Some(path) = report_path {
+        // A legacy specification cannot be read here, so fall back to `batch`, which was converted when it was opened.
+        let batch_spec =
+            stored.specification(&reject_legacy).map_or_else(|_| batch.clone(), |specification| specification.batch);
+        let html = render_html(&stored, Some(batch_spec), &stored.path, &view)?;
+        write_html(&stored, &html, &batch.working_dir.join(path), PIPE_WRITE_TIMEOUT)?;
     }
-    figures
+    metrics_result
 }
 
-/// Writes the page of a batch into a file, whole or not at all. The reader of a pipe has that long to take more of it.
-pub fn write(batch: &Stored, page: &str, file: &Path, patience: Duration) -> Result<(), Error> {
-    let written = write_whole(file, batch.id.as_str(), page.as_bytes(), patience);
-    written.map_err(|error| Error::local(format!("cannot write {error}")))
+/// Writes a report to `path` atomically. If `path` is a pipe, fails when its reader stalls for `pipe_timeout`.
+pub fn write_html(batch: &StoredBatch, html: &str, path: &Path, pipe_timeout: Duration) -> Result<(), Error> {
+    let result = write_atomically(path, batch.id.as_str(), html.as_bytes(), pipe_timeout);
+    result.map_err(|error| Error::local(format!("cannot write {error}")))
 }

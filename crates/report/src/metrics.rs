@@ -1,132 +1,152 @@
-//! The figures of a batch in the text format of Prometheus, for the textfile collector of its node_exporter.
+//! Writes a batch's metrics in the Prometheus text format, for node_exporter's textfile collector.
 
 use std::fmt::Write as _;
 use std::io;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use titan_engine::sinks::outputs::write_whole;
-use titan_engine::tally::HostState;
-use titan_store::Stored;
-use titan_store::live::{Live, LiveWorker};
-use titan_store::view::View;
+use titan_engine::sinks::outputs::write_atomically;
+use titan_engine::tally::HostStatus;
+use titan_store::StoredBatch;
+use titan_store::progress::{BatchProgress, WorkerProgress};
+use titan_store::view::BatchView;
 
-/// Time between two writes.
-const SPAN: Duration = Duration::from_secs(5);
+const WRITE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A file of figures, and the batch that they are of.
+/// The `--metrics` file of a batch.
 #[derive(Debug, Clone)]
-pub struct Metrics {
-    file: PathBuf,
-    batch: String,
+pub struct MetricsFile {
+    path: PathBuf,
+    batch_id: String,
     name: String,
-    began_ms: u64,
-    /// What was done before this titan began.
-    before: Live,
-    next: Option<Instant>,
+    started_at_ms: u64,
+    /// The progress made by earlier runs of the batch.
+    previous_progress: BatchProgress,
+    next_write_at: Option<Instant>,
 }
 
-/// End of a titan's work on a batch.
+/// How and when a run of the batch exited.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct End {
+pub(crate) struct RunExit {
     pub(crate) exit_code: u8,
     pub(crate) at_ms: u64,
 }
 
-impl Metrics {
-    pub fn of(batch: &Stored, file: PathBuf) -> Self {
-        let heading = batch.heading.clone().unwrap_or_default();
-        let name = heading.name;
-        let began_ms = heading.began_ms;
-        Self { file, batch: batch.id.to_string(), name, began_ms, before: Live::default(), next: None }
+impl MetricsFile {
+    pub fn new(batch: &StoredBatch, path: PathBuf) -> Self {
+        let header = batch.header.clone().unwrap_or_default();
+        let name = header.name;
+        let started_at_ms = header.started_at_ms;
+        Self {
+            path,
+            batch_id: batch.id.to_string(),
+            name,
+            started_at_ms,
+            previous_progress: BatchProgress::default(),
+            next_write_at: None,
+        }
     }
 
-    /// Returns the same for a titan that has just begun, and knows only of its own work.
-    pub fn going_on(self, batch: &Stored) -> Self {
+    /// Loads the progress of earlier runs, so that counters do not reset when the batch is resumed.
+    pub fn with_previous_progress(self, batch: &StoredBatch) -> Self {
         // A new batch has no journal yet.
-        let before = View::at_end(batch).map(|view| view.live).unwrap_or_default();
-        Self { before, ..self }
+        let previous_progress = BatchView::load_after_exit(batch).map(|view| view.progress).unwrap_or_default();
+        Self { previous_progress, ..self }
     }
 
-    /// Writes the figures if it is time again.
-    pub fn tick(&mut self, live: &Live) {
-        if self.next.is_none_or(|next| next <= Instant::now()) {
-            self.next = Some(Instant::now() + SPAN);
-            // The next write may succeed, and the last one tells if it doesn't.
-            let _ = self.write(live, None);
+    /// Writes the metrics if a write is due.
+    pub fn tick(&mut self, progress: &BatchProgress) {
+        if self.next_write_at.is_none_or(|next_write_at| next_write_at <= Instant::now()) {
+            self.next_write_at = Some(Instant::now() + WRITE_INTERVAL);
+            // Ignore errors: the next write may succeed, and the final write reports a failure.
+            let _ = self.write(progress, None);
         }
     }
 
-    /// Writes the figures, whole or not at all.
-    pub(crate) fn write(&self, live: &Live, end: Option<End>) -> io::Result<()> {
-        // The batch doesn't wait for whoever reads a device.
-        write_whole(&self.file, &self.batch, self.text(live, end).as_bytes(), Duration::ZERO)
+    /// Replaces the file atomically.
+    pub(crate) fn write(&self, progress: &BatchProgress, exit: Option<RunExit>) -> io::Result<()> {
+        // Use a zero timeout so that a slow reader of a device cannot block the batch.
+        write_atomically(&self.path, &self.batch_id, self.render(progress, exit).as_bytes(), Duration::ZERO)
     }
 
-    fn text(&self, live: &Live, end: Option<End>) -> String {
-        let of_batch = format!("batch=\"{}\",name=\"{}\"", escape(&self.batch), escape(&self.name));
-        let mut figures = Figures { of_batch, text: String::new() };
-        figures.add_tasks(live, self.before.retries);
-        if end.is_none() {
-            figures.add_present(&live.workers);
+    fn render(&self, progress: &BatchProgress, exit: Option<RunExit>) -> String {
+        let batch_labels =
+            format!("batch=\"{}\",name=\"{}\"", escape_label_value(&self.batch_id), escape_label_value(&self.name));
+        let mut encoder = PrometheusEncoder { batch_labels, text: String::new() };
+        encoder.add_task_metrics(progress, self.previous_progress.retries);
+        if exit.is_none() {
+            encoder.add_host_gauges(&progress.workers);
         }
-        figures.add_totals(&self.with_before(&live.workers));
-        let start = [(String::new(), self.began_ms as f64 / 1e3)];
-        figures.add("titan_batch_start_time_seconds", "gauge", "Unix time when the batch started.", start);
-        if let Some(End { exit_code, at_ms }) = end {
-            let [at, code] = [at_ms as f64 / 1e3, f64::from(exit_code)].map(|value| [(String::new(), value)]);
-            figures.add("titan_batch_end_time_seconds", "gauge", "Unix time when titan exited.", at);
-            figures.add("titan_batch_exit_code", "gauge", "Exit code of titan (0 on success).", code);
+        encoder.add_host_counters(&self.add_previous_totals(&progress.workers));
+        let start_samples = [(String::new(), self.started_at_ms as f64 / 1e3)];
+        encoder.add_family(
+            "titan_batch_start_time_seconds",
+            "gauge",
+            "Unix time when the batch started.",
+            start_samples,
+        );
+        if let Some(RunExit { exit_code, at_ms }) = exit {
+            let [end_samples, exit_code_samples] =
+                [at_ms as f64 / 1e3, f64::from(exit_code)].map(|value| [(String::new(), value)]);
+            encoder.add_family("titan_batch_end_time_seconds", "gauge", "Unix time when titan exited.", end_samples);
+            encoder.add_family(
+                "titan_batch_exit_code",
+                "gauge",
+                "Exit code of titan (0 on success).",
+                exit_code_samples,
+            );
         }
-        figures.text
+        encoder.text
     }
 
-    /// Adds to each host what it had done before this titan began.
-    fn with_before(&self, workers: &[LiveWorker]) -> Vec<LiveWorker> {
+    /// Returns `workers` with the totals of earlier runs added to their counters.
+    fn add_previous_totals(&self, workers: &[WorkerProgress]) -> Vec<WorkerProgress> {
         let mut workers = workers.to_vec();
         for worker in &mut workers {
-            if let Some(before) = self.before.workers.iter().find(|before| before.host == worker.host) {
-                worker.completed += before.completed;
-                worker.faults += before.faults;
-                worker.traffic += before.traffic;
+            if let Some(previous) = self.previous_progress.workers.iter().find(|previous| previous.host == worker.host)
+            {
+                worker.completed += previous.completed;
+                worker.faults += previous.faults;
+                worker.traffic += previous.traffic;
             }
         }
         workers
     }
 }
 
-/// Figures that are written one family after another.
-struct Figures {
-    /// Labels that all have.
-    of_batch: String,
+/// Accumulates metric families in the Prometheus text format.
+struct PrometheusEncoder {
+    /// The labels that every sample has.
+    batch_labels: String,
     text: String,
 }
 
-impl Figures {
-    /// Adds a family. A sample has labels of its own, or none.
-    fn add(&mut self, name: &str, kind: &str, help: &str, samples: impl IntoIterator<Item = (String, f64)>) {
-        let Self { of_batch, text } = self;
+impl PrometheusEncoder {
+    /// Adds a metric family. Each sample consists of its additional labels, which may be empty, and its value.
+    fn add_family(&mut self, name: &str, kind: &str, help: &str, samples: impl IntoIterator<Item = (String, f64)>) {
+        let Self { batch_labels, text } = self;
         let _ = write!(text, "# HELP {name} {help}\n# TYPE {name} {kind}\n");
         for (labels, value) in samples {
-            let comma = if labels.is_empty() { "" } else { "," };
-            let _ = writeln!(text, "{name}{{{of_batch}{comma}{labels}}} {value}");
+            let separator = if labels.is_empty() { "" } else { "," };
+            let _ = writeln!(text, "{name}{{{batch_labels}{separator}{labels}}} {value}");
         }
     }
 
-    fn add_of_hosts(
+    fn add_host_family(
         &mut self,
         name: &str,
         kind: &str,
         help: &str,
-        workers: &[LiveWorker],
-        value: impl Fn(&LiveWorker) -> f64,
+        workers: &[WorkerProgress],
+        value: impl Fn(&WorkerProgress) -> f64,
     ) {
-        let sample = |worker: &LiveWorker| (format!("host=\"{}\"", escape(&worker.host)), value(worker));
-        self.add(name, kind, help, workers.iter().map(sample));
+        let sample =
+            |worker: &WorkerProgress| (format!("host=\"{}\"", escape_label_value(&worker.host)), value(worker));
+        self.add_family(name, kind, help, workers.iter().map(sample));
     }
 
-    fn add_tasks(&mut self, live: &Live, retries_before: u64) {
-        let Live { total, scheduled, running, completed, failed, cancelled, .. } = *live;
+    fn add_task_metrics(&mut self, progress: &BatchProgress, previous_retries: u64) {
+        let BatchProgress { total, scheduled, running, completed, failed, cancelled, .. } = *progress;
         let pending = total.saturating_sub(scheduled + running + completed + failed + cancelled);
         let states = [
             ("pending", pending),
@@ -137,87 +157,91 @@ impl Figures {
             ("cancelled", cancelled),
         ];
         let states = states.map(|(state, count)| (format!("state=\"{state}\""), count as f64));
-        self.add("titan_tasks", "gauge", "Number of tasks in the batch, by state.", states);
-        let retries = [(String::new(), (retries_before + live.retries) as f64)];
-        self.add("titan_task_retries_total", "counter", "Total number of task retries.", retries);
+        self.add_family("titan_tasks", "gauge", "Number of tasks in the batch, by state.", states);
+        let retries = [(String::new(), (previous_retries + progress.retries) as f64)];
+        self.add_family("titan_task_retries_total", "counter", "Total number of task retries.", retries);
     }
 
-    /// Adds what is only known while titan runs.
-    fn add_present(&mut self, workers: &[LiveWorker]) {
-        let is_up = |worker: &LiveWorker| HostState::of_word(&worker.state).0 == HostState::Healthy;
+    /// Adds the per-host gauges, which are only meaningful while the batch is running.
+    fn add_host_gauges(&mut self, workers: &[WorkerProgress]) {
+        let is_up = |worker: &WorkerProgress| HostStatus::from_name(&worker.state).0 == HostStatus::Healthy;
         let name = "titan_host_up";
         let help = "Whether the host is healthy (1) or not (0).";
-        self.add_of_hosts(name, "gauge", help, workers, |worker| f64::from(u8::from(is_up(worker))));
+        self.add_host_family(name, "gauge", help, workers, |worker| f64::from(u8::from(is_up(worker))));
         let name = "titan_host_tasks_running";
         let help = "Number of tasks running on the host.";
-        self.add_of_hosts(name, "gauge", help, workers, |worker| worker.running.len() as f64);
+        self.add_host_family(name, "gauge", help, workers, |worker| worker.running.len() as f64);
     }
 
-    fn add_totals(&mut self, workers: &[LiveWorker]) {
-        let mut add = |name: &str, help: &str, value: &dyn Fn(&LiveWorker) -> u64| {
-            self.add_of_hosts(name, "counter", help, workers, |worker| value(worker) as f64);
+    fn add_host_counters(&mut self, workers: &[WorkerProgress]) {
+        let mut add_counter = |name: &str, help: &str, value: &dyn Fn(&WorkerProgress) -> u64| {
+            self.add_host_family(name, "counter", help, workers, |worker| value(worker) as f64);
         };
-        add("titan_host_tasks_completed_total", "Total tasks completed by the host.", &|worker| worker.completed);
-        add("titan_host_faults_total", "Total host failures, excluding failures caused by tasks.", &|worker| {
+        add_counter("titan_host_tasks_completed_total", "Total tasks completed by the host.", &|worker| {
+            worker.completed
+        });
+        add_counter("titan_host_faults_total", "Total host failures, excluding failures caused by tasks.", &|worker| {
             worker.faults
         });
-        add("titan_host_sent_bytes_total", "Total bytes uploaded to the host.", &|worker| worker.traffic.sent_bytes);
-        let received = |worker: &LiveWorker| worker.traffic.received_bytes;
-        add("titan_host_received_bytes_total", "Total bytes downloaded from the host.", &received);
+        add_counter("titan_host_sent_bytes_total", "Total bytes uploaded to the host.", &|worker| {
+            worker.traffic.sent_bytes
+        });
+        let received = |worker: &WorkerProgress| worker.traffic.received_bytes;
+        add_counter("titan_host_received_bytes_total", "Total bytes downloaded from the host.", &received);
     }
 }
 
-/// Returns a text as the value of a label.
-fn escape(text: &str) -> String {
+fn escape_label_value(text: &str) -> String {
     text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
 }
 
 #[cfg(test)]
 mod tests {
-    use titan_manager::journal::Traffic;
+    use titan_manager::journal::HostTraffic;
 
     use super::*;
 
-    fn figures(before: Live) -> Metrics {
-        let batch = "k3f9".to_owned();
+    fn metrics_file(previous_progress: BatchProgress) -> MetricsFile {
+        let batch_id = "k3f9".to_owned();
         let name = "night\nly".to_owned();
-        Metrics { file: "x".into(), batch, name, began_ms: 1_500, before, next: None }
+        MetricsFile { path: "x".into(), batch_id, name, started_at_ms: 1_500, previous_progress, next_write_at: None }
     }
 
-    fn worker() -> LiveWorker {
-        LiveWorker {
+    fn worker() -> WorkerProgress {
+        WorkerProgress {
             host: "a\"b\\c".to_owned(),
             state: "healthy".to_owned(),
             completed: 2,
             faults: 1,
-            traffic: Traffic { sent_bytes: 7, received_bytes: 8 },
+            traffic: HostTraffic { sent_bytes: 7, received_bytes: 8 },
             reason: None,
             running: Vec::new(),
         }
     }
 
     #[test]
-    fn names_are_escaped_and_hosts_are_told_apart() {
-        let live = Live { total: 3, completed: 2, running: 1, workers: vec![worker()], ..Live::default() };
-        let text = figures(Live::default()).text(&live, None);
+    fn metrics_have_escaped_batch_and_host_labels() {
+        let progress =
+            BatchProgress { total: 3, completed: 2, running: 1, workers: vec![worker()], ..BatchProgress::default() };
+        let text = metrics_file(BatchProgress::default()).render(&progress, None);
         for line in [
             "titan_tasks{batch=\"k3f9\",name=\"night\\nly\",state=\"completed\"} 2",
             "titan_host_up{batch=\"k3f9\",name=\"night\\nly\",host=\"a\\\"b\\\\c\"} 1",
             "titan_batch_start_time_seconds{batch=\"k3f9\",name=\"night\\nly\"} 1.5",
             "# TYPE titan_task_retries_total counter",
         ] {
-            assert!(text.lines().any(|found| found == line), "{line}\n{text}");
+            assert!(text.lines().any(|actual| actual == line), "{line}\n{text}");
         }
         assert!(!text.contains("exit_code"));
     }
 
     #[test]
-    fn totals_go_on_where_the_titan_before_has_stopped() {
-        let live = Live { retries: 1, workers: vec![worker()], ..Live::default() };
-        let text = figures(live.clone()).text(&live, None);
+    fn counters_include_totals_of_previous_runs() {
+        let progress = BatchProgress { retries: 1, workers: vec![worker()], ..BatchProgress::default() };
+        let text = metrics_file(progress.clone()).render(&progress, None);
         for (name, value) in [("task_retries", 2), ("host_tasks_completed", 4), ("host_sent_bytes", 14)] {
-            let is_it = |line: &&str| line.starts_with(&format!("titan_{name}_total{{"));
-            let line = text.lines().find(is_it).unwrap();
+            let is_counter = |line: &&str| line.starts_with(&format!("titan_{name}_total{{"));
+            let line = text.lines().find(is_counter).unwrap();
             assert!(line.ends_with(&format!("}} {value}")), "{line}");
         }
     }

@@ -1,16 +1,16 @@
-//! The sections below the timeline: failures, the critical path, task durations and hosts.
+//! Renders the sections below the timeline: failures, the critical path, task durations and hosts.
 
 use maud::{Markup, PreEscaped, Render, html};
-use titan_config::text::{counted, printable};
+use titan_config::text::{pluralize, printable};
 use titan_config::units::{human_duration, human_size};
 use titan_proto::id::TaskId;
 
-use super::findings::{FailureKind, HostUse, Spread, ms};
-use super::path::Step;
-use super::story::Story;
+use super::analysis::{HostUsage, JobStats, TaskFailureGroup, millis};
+use super::critical_path::CriticalPathStep;
+use super::history::BatchHistory;
 
-/// Bars of a histogram.
-const BINS: usize = 30;
+/// Number of bins in a duration histogram.
+const BIN_COUNT: usize = 30;
 const JOB_COLUMNS: &[&str] =
     &["job", "tasks", "median", "p95", "max", "median memory", "max memory", "duration histogram"];
 const HOST_COLUMNS: &[&str] = &[
@@ -25,60 +25,74 @@ const HOST_COLUMNS: &[&str] = &[
     "downloaded",
 ];
 
-pub(super) fn failures(failures: &[FailureKind]) -> Markup {
+pub(super) fn failures_section(groups: &[TaskFailureGroup]) -> Markup {
     html! { section {
         h2 { "Failures" } "\n"
-        @for kind in failures {
+        @for group in groups {
             article {
                 h3 {
-                    (counted(kind.count as u64, "task")) " " (kind.state)
-                    @if !kind.hosts.is_empty() { " on " (kind.hosts.join(", ")) }
-                    ": " (printable(&kind.reason))
+                    (pluralize(group.count as u64, "task")) " " (group.state)
+                    @if !group.hosts.is_empty() { " on " (group.hosts.join(", ")) }
+                    ": " (printable(&group.reason))
                 } "\n"
                 p {
-                    @if kind.count == 1 { "Task " } @else { "Tasks " }
-                    (kind.tasks.join(", ")) @if kind.count > kind.tasks.len() { ", …" }
+                    @if group.count == 1 { "Task " } @else { "Tasks " }
+                    (group.tasks.join(", ")) @if group.count > group.tasks.len() { ", …" }
                 } "\n"
-                @if !kind.stderr.is_empty() { pre { (lines(&kind.stderr)) } "\n" }
-                @if let Some(command) = &kind.alone {
-                    @let which = if kind.count == 1 { "this task" } else { "one of these tasks" };
-                    p { "To rerun " (which) ": " code { (lines(command)) } } "\n"
+                @if !group.stderr.is_empty() { pre { (printable_lines(&group.stderr)) } "\n" }
+                @if let Some(command) = &group.rerun_command {
+                    @let subject = if group.count == 1 { "this task" } else { "one of these tasks" };
+                    p { "To rerun " (subject) ": " code { (printable_lines(command)) } } "\n"
                 }
             } "\n"
         }
     } }
 }
 
-pub(super) fn path(story: &Story, steps: &[Step]) -> Markup {
+pub(super) fn critical_path_section(history: &BatchHistory, steps: &[CriticalPathStep]) -> Markup {
     html! { section {
         h2 { "Critical path" } "\n"
         p { "Each step started after the previous step finished." } "\n"
         ol { "\n"
             @for step in steps {
                 li {
-                    @if step.tasks == 1 { (task(story, step.attempt.task)) }
-                    @else { (step.tasks) " consecutive tasks in job " (story.job(step.attempt.task.job)) }
-                    ": " (duration(step.span_ms)) " on " (story.host(step.attempt.host))
-                    @if step.idle_ms > 1_000 { ", after waiting " (duration(step.idle_ms)) }
+                    @if step.task_count == 1 { (task_name(history, step.attempt.task)) }
+                    @else { (step.task_count) " consecutive tasks in job " (history.job_name(step.attempt.task.job)) }
+                    ": " (format_duration(step.duration_ms)) " on " (history.host_name(step.attempt.host))
+                    @if step.idle_ms > 1_000 { ", after waiting " (format_duration(step.idle_ms)) }
                 } "\n"
             }
         }
     } }
 }
 
-pub(super) fn jobs(story: &Story, spreads: &[Spread]) -> Markup {
-    let job_row = |Spread { job, times_ms, memory_bytes, .. }: &Spread| {
-        let [median, p95, max] = [0.5, 0.95, 1.0].map(|q| quantile(times_ms, q).map_or(String::new(), duration));
-        let [usual, peak] = [0.5, 1.0].map(|q| quantile(memory_bytes, q).map_or("–".to_owned(), human_size));
-        row(JOB_COLUMNS, &[&story.job(*job), &times_ms.len(), &median, &p95, &max, &usual, &peak, &histogram(times_ms)])
+pub(super) fn jobs_section(history: &BatchHistory, job_stats: &[JobStats]) -> Markup {
+    let job_row = |JobStats { job, durations_ms, memory_bytes, .. }: &JobStats| {
+        let [median, p95, max] =
+            [0.5, 0.95, 1.0].map(|q| quantile(durations_ms, q).map_or(String::new(), format_duration));
+        let [median_memory, max_memory] =
+            [0.5, 1.0].map(|q| quantile(memory_bytes, q).map_or("–".to_owned(), human_size));
+        row(
+            JOB_COLUMNS,
+            &[
+                &history.job_name(*job),
+                &durations_ms.len(),
+                &median,
+                &p95,
+                &max,
+                &median_memory,
+                &max_memory,
+                &histogram(durations_ms),
+            ],
+        )
     };
     html! { section {
         h2 { "Task duration and memory" } "\n"
-        (table(JOB_COLUMNS, &html! { @for spread in spreads { (job_row(spread)) } }))
-        @for spread in spreads.iter().filter(|spread| !spread.long.is_empty()) {
-            p { "Stragglers: " @for (index, attempt) in spread.long.iter().enumerate() {
+        (table(JOB_COLUMNS, &html! { @for stats in job_stats { (job_row(stats)) } }))
+        @for stats in job_stats.iter().filter(|stats| !stats.stragglers.is_empty()) {
+            p { "Stragglers: " @for (index, attempt) in stats.stragglers.iter().enumerate() {
                 @if index > 0 { ", " }
-                (task(story, attempt.task)) " (" (duration(attempt.span_ms())) " on " (story.host(attempt.host)) ")"
+                (task_name(history, attempt.task)) " (" (format_duration(attempt.duration_ms())) " on " (history.host_name(attempt.host)) ")"
             } } "\n"
         }
     } }
@@ -90,33 +104,38 @@ fn quantile(values: &[u64], q: f64) -> Option<u64> {
 }
 
 /// Draws the distribution of sorted durations.
-fn histogram(times_ms: &[u64]) -> Markup {
-    let (Some(&min), Some(&max)) = (times_ms.first(), times_ms.last()) else { return Markup::default() };
-    let width = (max - min) / BINS as u64 + 1;
-    let mut bins = [0_usize; BINS + 1];
-    times_ms.iter().for_each(|time| bins[((time - min) / width) as usize] += 1);
-    let highest = bins.iter().copied().max().unwrap_or(1);
-    let label = format!("Histogram of task durations from {} to {}", duration(min), duration(max));
+fn histogram(durations_ms: &[u64]) -> Markup {
+    let (Some(&min), Some(&max)) = (durations_ms.first(), durations_ms.last()) else { return Markup::default() };
+    let bin_width_ms = (max - min) / BIN_COUNT as u64 + 1;
+    let mut bins = [0_usize; BIN_COUNT + 1];
+    durations_ms.iter().for_each(|duration_ms| bins[((duration_ms - min) / bin_width_ms) as usize] += 1);
+    let max_count = bins.iter().copied().max().unwrap_or(1);
+    let label = format!("Histogram of task durations from {} to {}", format_duration(min), format_duration(max));
     html! { svg.bins viewBox={ "0 0 " (bins.len() * 4) " 24" } role="img" aria-label=(label) {
         @for (index, count) in bins.into_iter().enumerate().filter(|(_, count)| *count > 0) {
-            @let height = (24.0 * (count as f64 / highest as f64)).max(1.0);
+            @let height = (24.0 * (count as f64 / max_count as f64)).max(1.0);
             // maud has no self-closing tags. Only numbers are inserted.
             (PreEscaped(format!(r#"<rect x="{}" y="{:.1}" width="3" height="{height:.1}"/>"#, index * 4, 24.0 - height)))
         }
     } }
 }
 
-pub(super) fn hosts(story: &Story, hosts: &[HostUse]) -> Markup {
-    let host_row = |host: &HostUse, number| {
-        let HostUse { slots, lanes, completed, failed, faults, .. } = host;
-        let [used, wasted] = host.percents(story).map(|n| if *lanes > 0 { format!("{n:.0}%") } else { "–".to_owned() });
-        let sent = story.traffics.sent_bytes(number).map_or("unknown".to_owned(), human_size);
-        let received = human_size(story.traffics.received_bytes(number));
-        row(HOST_COLUMNS, &[&story.host(number), slots, &used, &wasted, completed, failed, faults, &sent, &received])
+pub(super) fn hosts_section(history: &BatchHistory, hosts: &[HostUsage]) -> Markup {
+    let host_row = |host: &HostUsage, index| {
+        let HostUsage { slots, lanes, completed, failed, faults, .. } = host;
+        let [used, wasted] = host
+            .utilization_percent(history)
+            .map(|percent| if *lanes > 0 { format!("{percent:.0}%") } else { "–".to_owned() });
+        let sent = history.traffic.sent_bytes(index).map_or("unknown".to_owned(), human_size);
+        let received = human_size(history.traffic.received_bytes(index));
+        row(
+            HOST_COLUMNS,
+            &[&history.host_name(index), slots, &used, &wasted, completed, failed, faults, &sent, &received],
+        )
     };
     html! { section {
         h2 { "Hosts" } "\n"
-        (table(HOST_COLUMNS, &html! { @for (host, number) in hosts.iter().zip(0..) { (host_row(host, number)) } }))
+        (table(HOST_COLUMNS, &html! { @for (host, index) in hosts.iter().zip(0..) { (host_row(host, index)) } }))
     } }
 }
 
@@ -124,21 +143,21 @@ fn table(columns: &[&str], rows: &Markup) -> Markup {
     html! { table { thead { tr { @for column in columns { th { (column) } } } } "\n" tbody { "\n" (rows) } } "\n" }
 }
 
-/// Each cell repeats the name of its column, because narrow screens show no header row.
+/// Renders a table row. Each cell repeats the name of its column, because narrow screens hide the header row.
 fn row(columns: &[&str], cells: &[&dyn Render]) -> Markup {
     html! { tr { @for (column, cell) in columns.iter().zip(cells) { td data-head=(column) { (cell) } } } "\n" }
 }
 
-fn task(story: &Story, task: TaskId) -> String {
-    let label = story.label(task);
-    if story.jobs.len() > 1 { label } else { format!("task {label}") }
+fn task_name(history: &BatchHistory, task: TaskId) -> String {
+    let label = history.task_label(task);
+    if history.jobs.len() > 1 { label } else { format!("task {label}") }
 }
 
-fn duration(span_ms: u64) -> String {
-    human_duration(ms(span_ms))
+fn format_duration(duration_ms: u64) -> String {
+    human_duration(millis(duration_ms))
 }
 
 /// Makes control characters visible, except for line breaks.
-fn lines(text: &str) -> String {
+fn printable_lines(text: &str) -> String {
     text.lines().map(printable).collect::<Vec<_>>().join("\n")
 }

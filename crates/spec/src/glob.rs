@@ -1,4 +1,4 @@
-//! Path patterns: globs of inputs, and excludes in the syntax of `.gitignore`.
+//! Glob expansion for inputs, and exclude patterns in `.gitignore` syntax.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -7,60 +7,64 @@ use std::path::Path;
 
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use titan_config::Diagnostic;
-use titan_config::paths::{at, is_temporary};
-use titan_proto::files::{has_glob, without_escapes};
+use titan_config::paths::{is_temp_file_name, resolve_path};
+use titan_proto::files::{has_glob, unescape_glob};
 
-/// Returns all paths that match a pattern, sorted by their bytes. Hidden names match only where the pattern says so.
+/// Returns all paths that match `pattern`, sorted bytewise.
+///
+/// A hidden file matches only if the corresponding pattern component starts with a dot.
 pub fn expand(root: &Path, pattern: &[u8]) -> Vec<Vec<u8>> {
-    let names: Vec<&[u8]> = pattern.split(|byte| *byte == b'/').collect();
-    let known = names.iter().take_while(|name| !has_glob(name)).count().min(names.len() - 1);
-    let first = without_escapes(&names[..known].join(&b'/'));
-    let first = if known == 1 && first.is_empty() { b"/".to_vec() } else { first };
-    let mut found = Vec::new();
-    search(root, &first, &names[known..], &mut found);
-    titan_collections::sort(&mut found);
-    found.dedup();
-    found
+    let components: Vec<&[u8]> = pattern.split(|byte| *byte == b'/').collect();
+    let literal_count =
+        components.iter().take_while(|component| !has_glob(component)).count().min(components.len() - 1);
+    let start_dir = unescape_glob(&components[..literal_count].join(&b'/'));
+    let start_dir = if literal_count == 1 && start_dir.is_empty() { b"/".to_vec() } else { start_dir };
+    let mut matches = Vec::new();
+    collect_matches(root, &start_dir, &components[literal_count..], &mut matches);
+    titan_collections::sort(&mut matches);
+    matches.dedup();
+    matches
 }
 
-fn search(root: &Path, folder: &[u8], names: &[&[u8]], found: &mut Vec<Vec<u8>>) {
-    let Some((name, rest)) = names.split_first() else { return };
-    let is_deep = *name == b"**";
-    if is_deep && !rest.is_empty() {
-        search(root, folder, rest, found);
+/// Appends the paths under `dir` that match the remaining pattern `components` to `matches`.
+fn collect_matches(root: &Path, dir: &[u8], components: &[&[u8]], matches: &mut Vec<Vec<u8>>) {
+    let Some((component, rest)) = components.split_first() else { return };
+    let is_recursive = *component == b"**";
+    if is_recursive && !rest.is_empty() {
+        collect_matches(root, dir, rest, matches);
     }
-    let path = if folder.is_empty() { root.to_owned() } else { at(root, OsStr::from_bytes(folder)) };
-    for entry in fs::read_dir(path).into_iter().flatten().flatten() {
-        let own = entry.file_name();
-        let own = own.as_bytes();
-        let is_hidden = own.starts_with(b".") && !name.starts_with(b".");
-        if is_hidden || is_temporary(own) || !(is_deep || fast_glob::glob_match(name, own)) {
+    let dir_path = if dir.is_empty() { root.to_owned() } else { resolve_path(root, OsStr::from_bytes(dir)) };
+    for entry in fs::read_dir(dir_path).into_iter().flatten().flatten() {
+        let file_name = entry.file_name();
+        let file_name = file_name.as_bytes();
+        let is_hidden = file_name.starts_with(b".") && !component.starts_with(b".");
+        if is_hidden || is_temp_file_name(file_name) || !(is_recursive || fast_glob::glob_match(component, file_name)) {
             continue;
         }
-        let path = match folder {
-            b"" => own.to_vec(),
-            b"/" => [b"/", own].concat(),
-            _ => [folder, b"/", own].concat(),
+        let path = match dir {
+            b"" => file_name.to_vec(),
+            b"/" => [b"/", file_name].concat(),
+            _ => [dir, b"/", file_name].concat(),
         };
-        // Only `**` goes down by itself, and never through a link, since links may go round in circles.
-        let is_folder = entry.file_type().is_ok_and(|kind| kind.is_dir());
-        if rest.is_empty() && !is_deep {
-            found.push(path);
-        } else if is_deep && is_folder {
-            search(root, &path, names, found);
-        } else if is_deep && rest.is_empty() {
-            found.push(path);
-        } else if !is_deep {
-            search(root, &path, rest, found);
+        // `**` does not follow symlinks, because they can form cycles.
+        let is_dir = entry.file_type().is_ok_and(|file_type| file_type.is_dir());
+        if rest.is_empty() && !is_recursive {
+            matches.push(path);
+        } else if is_recursive && is_dir {
+            collect_matches(root, &path, components, matches);
+        } else if is_recursive && rest.is_empty() {
+            matches.push(path);
+        } else if !is_recursive {
+            collect_matches(root, &path, rest, matches);
         }
     }
 }
 
-/// A valid pattern in the syntax of `.gitignore`.
+/// A validated exclude pattern in `.gitignore` syntax.
 #[derive(Debug, Clone)]
-pub struct Exclude(pub(crate) String);
+pub struct ExcludePattern(pub(crate) String);
 
-impl Exclude {
+impl ExcludePattern {
     pub fn new(pattern: String) -> Result<Self, ExcludeError> {
         compile_excludes(Path::new(""), std::slice::from_ref(&pattern)).map(|_| Self(pattern))
     }
@@ -72,11 +76,11 @@ pub struct ExcludeError(#[from] ignore::Error);
 
 impl Diagnostic for ExcludeError {}
 
-/// Compiles patterns in the syntax of `.gitignore`.
+/// Compiles `.gitignore`-style patterns into a matcher. A leading `./` anchors a pattern at `root`.
 pub fn compile_excludes(root: &Path, patterns: &[String]) -> Result<Gitignore, ExcludeError> {
     let mut builder = GitignoreBuilder::new(root);
     for pattern in patterns {
-        let pattern = pattern.strip_prefix("./").map_or_else(|| pattern.clone(), |below| format!("/{below}"));
+        let pattern = pattern.strip_prefix("./").map_or_else(|| pattern.clone(), |relative| format!("/{relative}"));
         builder.add_line(None, &pattern)?;
     }
     Ok(builder.build()?)

@@ -1,23 +1,27 @@
-//! The specification of a batch: what to run, with which values and files, and where.
+//! The specification of a batch: the commands or kernels to run, their values and files, and the hosts to run them on.
 //!
 //! # Layout
-//! - [`batch`]: the batch and its jobs, as they are stored, and the builder that validates a job; [`order`]: which tasks precede which.
-//! - [`batch_file`]: reads a batch file; [`rules`]: parses short settings such as `--halt`.
-//! - [`hosts`]: selects hosts, and compares them with what tasks request.
-//! - [`paths`]: declared inputs and outputs; [`glob`]: path patterns; [`named_file`]: kernel options that name a file.
+//! - [`batch`]: the stored form of a batch and its jobs, and the builder that validates a job.
+//! - [`batch_file`]: parsing and validation of TOML batch files.
+//! - [`hosts`]: host selection, and checks of resource requests against the selected hosts.
+//! - [`order`]: the dependency order of tasks.
+//! - [`paths`]: declared inputs and outputs.
+//! - [`glob`]: glob expansion and exclude patterns.
+//! - [`file_option`]: kernel options whose value is a file name.
+//! - [`option_parsers`]: parsers for option values such as `--halt`.
 
 #![forbid(unsafe_code)]
-#![expect(missing_docs, reason = "an internal crate: names that explain themselves have no comment")]
+#![expect(missing_docs, reason = "internal crate: self-explanatory items are undocumented")]
 #![expect(
     rustdoc::private_intra_doc_links,
-    reason = "module overviews link to private files, which keeps the links checked"
+    reason = "module overviews link to private modules so that rustdoc checks the names"
 )]
 
 pub mod batch;
 pub mod batch_file;
+pub mod file_option;
 pub mod glob;
 pub mod hosts;
-pub mod named_file;
+pub mod option_parsers;
 pub mod order;
 pub mod paths;
-pub mod rules;

@@ -1,52 +1,58 @@
-//! The partial order of a batch's tasks. A task *precedes* another if that one waits for it, directly or through others.
+//! The partial order that job dependencies impose on the tasks of a batch.
+//!
+//! Task A *precedes* task B if B depends on A, directly or transitively.
 
 use std::ops::RangeInclusive;
 use std::sync::OnceLock;
 
 use titan_collections::{SortedMap, SortedSet};
-use titan_manager::Dependency;
+use titan_manager::JobDependency;
 use titan_proto::id::{JobId, TaskId};
 
-/// What the order depends on, for one job.
+/// The properties of a job that determine the task order.
 #[derive(Debug)]
 pub(crate) struct JobNode {
-    pub(crate) after: Vec<Dependency>,
-    /// Number of tasks that `each` treats as one.
-    pub(crate) group: u32,
-    /// A service precedes nothing, because it runs beside the tasks that wait for it.
+    pub(crate) dependencies: Vec<JobDependency>,
+    /// Number of consecutive tasks that a per-task dependency (`each = true`) treats as one unit.
+    pub(crate) group_size: u32,
+    /// A service precedes no task, because it runs concurrently with its dependents.
     pub(crate) is_service: bool,
     pub(crate) has_inputs: bool,
 }
 
-/// Which tasks of an earlier job precede a task.
+/// The tasks of an upstream job that precede a given downstream task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Extent {
-    SameNumber,
-    All,
+pub enum DependencyScope {
+    /// Only the task group with the same index, because every dependency on the path is per-task.
+    SameGroup,
+    AllTasks,
 }
 
+/// Answers which tasks precede or follow a given task.
 #[derive(Debug, Default)]
 pub struct TaskOrder {
-    /// The ancestors of a job are computed on demand, since a long chain has quadratically many.
-    jobs: Vec<(JobNode, OnceLock<SortedMap<JobId, Extent>>)>,
-    /// The jobs that precede a job with inputs.
-    inherited: SortedSet<JobId>,
+    /// Each job with its ancestors. Ancestors are computed lazily, because a long chain of jobs has quadratically many
+    /// of them in total.
+    jobs: Vec<(JobNode, OnceLock<SortedMap<JobId, DependencyScope>>)>,
+    /// The jobs that are upstream of a job with inputs.
+    jobs_with_consumers: SortedSet<JobId>,
 }
 
 impl TaskOrder {
     pub(crate) fn new(jobs: impl Iterator<Item = JobNode>) -> Self {
-        let mut order = Self { jobs: jobs.map(|job| (job, OnceLock::new())).collect(), inherited: SortedSet::new() };
+        let mut order =
+            Self { jobs: jobs.map(|job| (job, OnceLock::new())).collect(), jobs_with_consumers: SortedSet::new() };
         for (index, (job, _)) in order.jobs.iter().enumerate().rev() {
-            if job.has_inputs || order.inherited.contains(&JobId(index as u32)) {
-                order.inherited.extend(job.after.iter().map(|dependency| dependency.job));
+            if job.has_inputs || order.jobs_with_consumers.contains(&JobId(index as u32)) {
+                order.jobs_with_consumers.extend(job.dependencies.iter().map(|dependency| dependency.job));
             }
         }
         order
     }
 
-    /// Returns true if later tasks may get the files of this job.
-    pub fn is_inherited(&self, job: JobId) -> bool {
-        self.inherited.contains(&job) && !self.node(job).is_service
+    /// Returns `true` if downstream tasks may receive the output files of `job`.
+    pub fn has_file_consumers(&self, job: JobId) -> bool {
+        self.jobs_with_consumers.contains(&job) && !self.node(job).is_service
     }
 
     fn node(&self, job: JobId) -> &JobNode {
@@ -54,20 +60,20 @@ impl TaskOrder {
     }
 
     pub fn has_predecessors(&self, job: JobId) -> bool {
-        self.jobs.get(job.0 as usize).is_some_and(|(job, _)| !job.after.is_empty())
+        self.jobs.get(job.0 as usize).is_some_and(|(job, _)| !job.dependencies.is_empty())
     }
 
-    /// Returns the jobs with tasks that precede those of `job`.
-    pub fn ancestors(&self, job: JobId) -> &SortedMap<JobId, Extent> {
+    /// Returns the transitive dependencies of `job`, excluding services.
+    pub fn ancestors(&self, job: JobId) -> &SortedMap<JobId, DependencyScope> {
         self.jobs[job.0 as usize].1.get_or_init(|| {
             let mut ancestors = SortedMap::new();
-            let mut pending = vec![(job, Extent::SameNumber)];
-            while let Some((next, extent)) = pending.pop() {
-                for dependency in &self.node(next).after {
-                    let extent = if dependency.each { extent } else { Extent::All };
-                    if ancestors.get(&dependency.job).is_none_or(|known| *known < extent) {
-                        ancestors.insert(dependency.job, extent);
-                        pending.push((dependency.job, extent));
+            let mut pending = vec![(job, DependencyScope::SameGroup)];
+            while let Some((current, scope)) = pending.pop() {
+                for dependency in &self.node(current).dependencies {
+                    let scope = if dependency.is_per_task { scope } else { DependencyScope::AllTasks };
+                    if ancestors.get(&dependency.job).is_none_or(|previous| *previous < scope) {
+                        ancestors.insert(dependency.job, scope);
+                        pending.push((dependency.job, scope));
                     }
                 }
             }
@@ -76,20 +82,23 @@ impl TaskOrder {
         })
     }
 
-    /// Returns the tasks of `job` that precede or follow `task`. A job depends only on jobs with lower IDs.
-    pub fn related(&self, task: TaskId, job: JobId) -> Option<RangeInclusive<TaskId>> {
-        let earlier = job.min(task.job);
-        let later = job.max(task.job);
-        let is_direct = |after: &Dependency| after.job == earlier && !after.each && !self.node(earlier).is_service;
-        let extent = match &self.jobs.get(later.0 as usize)?.0.after[..] {
-            [only] if is_direct(only) => Extent::All,
-            _ => *self.ancestors(later).get(&earlier)?,
+    /// Returns the tasks of `job` that precede or follow `task`, or `None` if the two jobs are independent.
+    pub fn related_tasks(&self, task: TaskId, job: JobId) -> Option<RangeInclusive<TaskId>> {
+        // A job depends only on jobs with lower IDs.
+        let upstream = job.min(task.job);
+        let downstream = job.max(task.job);
+        let is_direct_full_dependency = |dependency: &JobDependency| {
+            dependency.job == upstream && !dependency.is_per_task && !self.node(upstream).is_service
         };
-        let number = task.index / self.node(task.job).group;
-        let group = self.node(job).group;
-        let (first, last) = match extent {
-            Extent::SameNumber => (number * group, number * group + (group - 1)),
-            Extent::All => (0, u32::MAX),
+        let scope = match &self.jobs.get(downstream.0 as usize)?.0.dependencies[..] {
+            [dependency] if is_direct_full_dependency(dependency) => DependencyScope::AllTasks,
+            _ => *self.ancestors(downstream).get(&upstream)?,
+        };
+        let group_index = task.index / self.node(task.job).group_size;
+        let group_size = self.node(job).group_size;
+        let (first, last) = match scope {
+            DependencyScope::SameGroup => (group_index * group_size, group_index * group_size + (group_size - 1)),
+            DependencyScope::AllTasks => (0, u32::MAX),
         };
         Some(TaskId { job, index: first }..=TaskId { job, index: last })
     }
@@ -100,25 +109,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_chain_of_each_limits_the_predecessors_to_one_number() {
-        let job = |group, after: &[(u32, bool)]| JobNode {
-            after: after.iter().map(|&(job, each)| Dependency { job: JobId(job), each, any_end: false }).collect(),
-            group,
+    fn only_per_task_chains_narrow_predecessors_to_one_group() {
+        const PER_TASK: bool = true;
+        const WHOLE_JOB: bool = false;
+        let job = |group_size, dependencies: &[(u32, bool)]| JobNode {
+            dependencies: dependencies
+                .iter()
+                .map(|&(job, is_per_task)| JobDependency { job: JobId(job), is_per_task, allows_failure: false })
+                .collect(),
+            group_size,
             is_service: false,
             has_inputs: true,
         };
-        let jobs =
-            [job(1, &[]), job(4, &[(0, false)]), job(1, &[(1, true)]), job(1, &[(2, true)]), job(1, &[(2, false)])];
+        let jobs = [
+            job(1, &[]),
+            job(4, &[(0, WHOLE_JOB)]),
+            job(1, &[(1, PER_TASK)]),
+            job(1, &[(2, PER_TASK)]),
+            job(1, &[(2, WHOLE_JOB)]),
+        ];
         let order = TaskOrder::new(jobs.into_iter());
-        let related = |job, other| {
+        let related_range = |job, other| {
             order
-                .related(TaskId { job: JobId(job), index: 2 }, JobId(other))
-                .map(|it| (it.start().index, it.end().index))
+                .related_tasks(TaskId { job: JobId(job), index: 2 }, JobId(other))
+                .map(|range| (range.start().index, range.end().index))
         };
         assert_eq!(
-            [0, 1, 2, 3, 4].map(|other| related(3, other)),
+            [0, 1, 2, 3, 4].map(|other| related_range(3, other)),
             [Some((0, u32::MAX)), Some((8, 11)), Some((2, 2)), None, None]
         );
-        assert_eq!((related(4, 1), related(1, 3)), (Some((0, u32::MAX)), Some((0, 0))));
+        assert_eq!((related_range(4, 1), related_range(1, 3)), (Some((0, u32::MAX)), Some((0, 0))));
     }
 }

@@ -1,4 +1,8 @@
 //! The input and output paths that a job declares.
+//!
+//! Each declared file has a *local path* on the user's machine, and a *task path* relative to the task directory. The
+//! two are equal unless the declaration contains the anchor `/./`: `/data/./x/y` has the local path `/data/x/y` and the
+//! task path `x/y`.
 
 use std::ffi::OsStr;
 use std::fs::Metadata;
@@ -10,35 +14,38 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use titan_config::text::printable;
 use titan_config::{Diagnostic, as_text};
-use titan_proto::files::{OutputPattern, escape_glob, is_inside, without_escapes};
+use titan_proto::files::{OutputPattern, escape_glob, is_safe_relative_path, unescape_glob};
 
-/// Separator between the folder here and the place in a task's folder, as rsync has it.
+/// Marks where the task path starts within a local path, as in `rsync --relative`.
 const ANCHOR: &[u8] = b"/./";
 
-/// A declared input: a path, or a pattern of paths.
+/// A declared input: a path or a glob pattern.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Input {
-    /// The path without its anchor. In a pattern, a backslash stands before each character that isn't meant as one.
+pub struct DeclaredInput {
+    /// The local path, with the anchor removed. In a glob pattern, literal metacharacters are escaped with a backslash.
     #[serde(with = "as_text")]
-    pub text: Vec<u8>,
-    /// True if `*`, `?` and so on have their special meaning in `text`.
+    #[serde(rename = "text")]
+    pub local_path: Vec<u8>,
+    /// Whether `local_path` is a glob pattern.
     pub is_glob: bool,
-    /// Length of the part of `text` that is only here. The rest is the place in the task's folder.
-    pub anchor: usize,
-    /// Another place in the task's folder. For a pattern, this is the folder for what it finds.
+    /// Length of the prefix of `local_path` that came before the anchor. The remainder is the default task path.
+    #[serde(rename = "anchor")]
+    pub prefix_len: usize,
+    /// Overrides the default task path. For a glob pattern, this is the directory that receives the matches.
     #[serde(with = "as_text")]
-    pub place: Option<Vec<u8>>,
+    #[serde(rename = "place")]
+    pub destination: Option<Vec<u8>>,
 }
 
-/// A declared output: its place in a task's folder, and the folder here that it goes to.
+/// A declared output: a path or glob pattern in the task directory, and the local directory to download it to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Output {
+pub struct DeclaredOutput {
     pub pattern: OutputPattern,
-    /// The folder here. Empty: the batch's own.
-    pub folder: PathBuf,
+    /// The local destination directory. Empty for the batch's root directory.
+    pub local_dir: PathBuf,
 }
 
-/// A path that has no place in the task directory. The variants hold its printable text.
+/// A declared path that cannot be mapped into the task directory. The variants hold the path, escaped for display.
 #[derive(Debug, thiserror::Error)]
 pub enum PathError {
     #[error("the path is empty")]
@@ -46,165 +53,176 @@ pub enum PathError {
     #[error("'{0}' is not a valid file name")]
     NoFileName(String),
     #[error("'{0}' is the whole directory: name the files in it, or use --sync to upload and download a project")]
-    WholeDirectory(String),
+    EntireDirectory(String),
     #[error("'{0}': the path must not contain '..'")]
     ParentComponent(String),
     #[error("'{0}': the part after '/./' must be a relative path that stays inside the directory before it")]
     OutsideAnchor(String),
     #[error(
         "'{path}' is outside the current directory: insert '/./' before the part of the path to recreate in the task \
-         directory, as in {anchored}"
+         directory, as in {suggestion}"
     )]
-    Outside { path: String, anchored: String },
+    OutsideCurrentDir { path: String, suggestion: String },
 }
 
 impl Diagnostic for PathError {}
 
-impl Input {
-    /// Makes a declared input. Fails if its place would be outside of the task's folder.
+impl DeclaredInput {
+    /// Parses a declared input. Fails if its task path would be outside the task directory.
     pub fn new(text: &[u8], is_glob: bool) -> Result<Self, PathError> {
-        let (folder, place) = split(text);
-        check_place(text, &place)?;
-        let text = if folder.is_empty() { place.clone() } else { [folder, b"/", &place].concat() };
-        Ok(Self { anchor: text.len() - place.len(), text, is_glob, place: None })
+        let (local_dir, task_path) = split_at_anchor(text);
+        validate_task_path(text, &task_path)?;
+        let local_path = if local_dir.is_empty() { task_path.clone() } else { [local_dir, b"/", &task_path].concat() };
+        Ok(Self { prefix_len: local_path.len() - task_path.len(), local_path, is_glob, destination: None })
     }
 
-    /// Makes an input for all tasks. Unlike others, it may stand for the whole task directory: `.` or `DIR/./`.
-    pub fn shared(text: &[u8], is_glob: bool) -> Result<Self, PathError> {
-        let (directory, place) = split(text);
-        if text.is_empty() || !place.is_empty() {
+    /// Parses an input that all tasks share. Unlike other inputs, it may cover the entire task directory: `.` or
+    /// `DIR/./`.
+    pub fn new_shared(text: &[u8], is_glob: bool) -> Result<Self, PathError> {
+        let (local_dir, task_path) = split_at_anchor(text);
+        if text.is_empty() || !task_path.is_empty() {
             return Self::new(text, is_glob);
         }
-        let text = if directory.is_empty() { b".".to_vec() } else { directory.to_vec() };
-        Ok(Self { anchor: text.len(), text, is_glob: false, place: None })
+        let local_path = if local_dir.is_empty() { b".".to_vec() } else { local_dir.to_vec() };
+        Ok(Self { prefix_len: local_path.len(), local_path, is_glob: false, destination: None })
     }
 
-    /// Makes an input of a file, wherever it is. If it is outside of the batch's folder, its place in the task's folder
-    /// is its last name. Fails if the text names no file.
-    pub fn from_anywhere(text: &[u8]) -> Result<Self, PathError> {
+    /// Creates an input for a file at any local path.
+    ///
+    /// If the path cannot be mapped into the task directory, the file name alone becomes the task path. Fails if there
+    /// is no file name either.
+    pub fn from_any_path(text: &[u8]) -> Result<Self, PathError> {
         if let Ok(input) = Self::new(text, false) {
             return Ok(input);
         }
         let path = Path::new(OsStr::from_bytes(text));
-        let (Some(folder), Some(name)) = (path.parent(), path.file_name()) else {
-            return Err(PathError::NoFileName(shown(text)));
+        let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
+            return Err(PathError::NoFileName(printable_path(text)));
         };
-        Self::new(&[folder.as_os_str().as_bytes(), ANCHOR, name.as_bytes()].concat(), false)
+        Self::new(&[parent.as_os_str().as_bytes(), ANCHOR, name.as_bytes()].concat(), false)
     }
 
-    /// Returns the place in the task's folder. The input must not be a pattern.
-    pub fn own_place(&self) -> &[u8] {
-        self.place.as_deref().unwrap_or(&self.text[self.anchor..])
+    /// Returns the input's path in the task directory. The input must not be a glob pattern.
+    pub fn task_path(&self) -> &[u8] {
+        self.destination.as_deref().unwrap_or(&self.local_path[self.prefix_len..])
     }
 }
 
-impl Output {
-    /// Makes a declared output. Fails if its place would be outside of the task's folder.
+impl DeclaredOutput {
+    /// Parses a declared output. Fails if its task path would be outside the task directory.
     pub fn new(text: &[u8], is_glob: bool) -> Result<Self, PathError> {
-        let (folder, place) = split(text);
-        check_place(text, &place)?;
-        let folder = if is_glob { without_escapes(folder) } else { folder.to_vec() };
-        let folder = PathBuf::from(OsStr::from_bytes(&folder));
-        Ok(Self { pattern: OutputPattern { text: place, is_glob }, folder })
+        let (local_dir, task_path) = split_at_anchor(text);
+        validate_task_path(text, &task_path)?;
+        let local_dir = if is_glob { unescape_glob(local_dir) } else { local_dir.to_vec() };
+        let local_dir = PathBuf::from(OsStr::from_bytes(&local_dir));
+        Ok(Self { pattern: OutputPattern { text: task_path, is_glob }, local_dir })
     }
 
-    /// Returns the output of a synced job that declares none.
-    pub fn everything() -> Self {
-        Self { pattern: OutputPattern::everything(), folder: PathBuf::new() }
+    /// Returns the implicit output of a synced job that declares no outputs.
+    pub fn all_files() -> Self {
+        Self { pattern: OutputPattern::everything(), local_dir: PathBuf::new() }
     }
 
-    /// Returns the part of the path here that a person has written: all of it, or what comes before a pattern.
-    pub fn named(&self) -> PathBuf {
+    /// Returns the local path that the user declared. For a glob pattern, returns the directory before the first
+    /// wildcard.
+    pub fn declared_path(&self) -> PathBuf {
         let OutputPattern { text, is_glob } = &self.pattern;
-        self.target(&if *is_glob { self.pattern.known_folder() } else { text.clone() })
+        self.local_path(&if *is_glob { self.pattern.base_dir() } else { text.clone() })
     }
 
     /// Returns a glob pattern for the local paths of the output.
     pub fn local_pattern(&self) -> Vec<u8> {
         let OutputPattern { text, is_glob } = &self.pattern;
-        let directory = escape_glob(bytes_of(&self.target(b"")));
-        [directory, if *is_glob { text.clone() } else { escape_glob(text) }].concat()
+        let escaped_dir = escape_glob(path_to_bytes(&self.local_path(b"")));
+        [escaped_dir, if *is_glob { text.clone() } else { escape_glob(text) }].concat()
     }
 
-    /// Returns where a path of the task's folder goes.
-    pub fn target(&self, place: &[u8]) -> PathBuf {
-        self.folder.join(Path::new(OsStr::from_bytes(place)))
+    /// Maps a path in the task directory to its local destination.
+    pub fn local_path(&self, task_path: &[u8]) -> PathBuf {
+        self.local_dir.join(Path::new(OsStr::from_bytes(task_path)))
     }
 }
 
-pub fn path_of(bytes: &[u8]) -> &Path {
+pub fn path_from_bytes(bytes: &[u8]) -> &Path {
     Path::new(OsStr::from_bytes(bytes))
 }
 
-pub fn bytes_of(path: &Path) -> &[u8] {
+pub fn path_to_bytes(path: &Path) -> &[u8] {
     path.as_os_str().as_bytes()
 }
 
-/// Returns a path as messages show it.
-pub fn shown(path: &[u8]) -> String {
+/// Formats a path for use in messages, escaping unprintable characters.
+pub fn printable_path(path: &[u8]) -> String {
     printable(&String::from_utf8_lossy(path))
 }
 
-/// Splits a path into the folder here and the place there. Without an anchor the folder is empty. With one at the
-/// beginning it is the root, written as `/.`.
-fn split(text: &[u8]) -> (&[u8], Vec<u8>) {
-    let anchor = text.windows(ANCHOR.len()).position(|window| window == ANCHOR);
-    let (folder, place) = match anchor {
+/// Splits a declared path at its anchor into the local directory and the normalized task path.
+///
+/// The directory is empty if there is no anchor. A leading anchor yields the root directory, written as `/.`.
+fn split_at_anchor(text: &[u8]) -> (&[u8], Vec<u8>) {
+    let anchor_offset = text.windows(ANCHOR.len()).position(|window| window == ANCHOR);
+    let (local_dir, task_path) = match anchor_offset {
         Some(0) => (&b"/."[..], &text[ANCHOR.len()..]),
-        Some(at) => (&text[..at], &text[at + ANCHOR.len()..]),
+        Some(offset) => (&text[..offset], &text[offset + ANCHOR.len()..]),
         None => (&b""[..], text),
     };
-    (folder, tidy(place))
+    (local_dir, normalize(task_path))
 }
 
-/// True if a path says what its place in the task's folder is.
+/// Returns `true` if the path contains the `/./` anchor.
 pub fn has_anchor(text: &[u8]) -> bool {
     text.windows(ANCHOR.len()).any(|window| window == ANCHOR)
 }
 
-/// Removes from a path what changes nothing in it: empty names, and `.`.
-fn tidy(place: &[u8]) -> Vec<u8> {
-    let is_absolute = place.starts_with(b"/");
-    let names = place.split(|byte| *byte == b'/').filter(|name| !name.is_empty() && *name != b".");
-    let tidy = names.collect::<Vec<_>>().join(&b'/');
-    if is_absolute { [b"/", &tidy[..]].concat() } else { tidy }
+/// Removes empty and `.` components from a path.
+fn normalize(task_path: &[u8]) -> Vec<u8> {
+    let is_absolute = task_path.starts_with(b"/");
+    let components =
+        task_path.split(|byte| *byte == b'/').filter(|component| !component.is_empty() && *component != b".");
+    let normalized = components.collect::<Vec<_>>().join(&b'/');
+    if is_absolute { [b"/", &normalized[..]].concat() } else { normalized }
 }
 
-fn check_place(text: &[u8], place: &[u8]) -> Result<(), PathError> {
-    if is_inside(place) {
+/// Checks that `task_path` stays inside the task directory. Errors quote `text`, the original declaration.
+fn validate_task_path(text: &[u8], task_path: &[u8]) -> Result<(), PathError> {
+    if is_safe_relative_path(task_path) {
         return Ok(());
     }
-    let shown = shown(text);
-    let climbs = place.split(|byte| *byte == b'/').any(|name| name == b"..") && !place.starts_with(b"../");
+    let display_path = printable_path(text);
+    let has_inner_parent_component =
+        task_path.split(|byte| *byte == b'/').any(|component| component == b"..") && !task_path.starts_with(b"../");
     Err(match text {
         b"" => PathError::Empty,
-        _ if place.is_empty() => PathError::WholeDirectory(shown),
-        _ if climbs => PathError::ParentComponent(shown),
-        _ if has_anchor(text) => PathError::OutsideAnchor(shown),
+        _ if task_path.is_empty() => PathError::EntireDirectory(display_path),
+        _ if has_inner_parent_component => PathError::ParentComponent(display_path),
+        _ if has_anchor(text) => PathError::OutsideAnchor(display_path),
         _ => {
-            let (folder, name) = shown.rsplit_once('/').unwrap_or((".", &shown));
-            PathError::Outside { anchored: format!("{folder}/./{name}"), path: shown }
+            let (parent, name) = display_path.rsplit_once('/').unwrap_or((".", &display_path));
+            PathError::OutsideCurrentDir { suggestion: format!("{parent}/./{name}"), path: display_path }
         }
     })
 }
 
-/// The size and modification time of a file. Both survive the upload to a detached batch's hosts.
+/// The size and modification time of a file. Both are preserved when the file is uploaded to the hosts of a detached
+/// batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileVersion {
-    bytes: u64,
+    #[serde(rename = "bytes")]
+    size_bytes: u64,
+    /// Seconds and nanoseconds since the Unix epoch.
     modified: (i64, i64),
 }
 
 impl FileVersion {
-    pub fn of(metadata: &Metadata) -> Self {
-        Self { bytes: metadata.len(), modified: (metadata.mtime(), metadata.mtime_nsec()) }
+    pub fn from_metadata(metadata: &Metadata) -> Self {
+        Self { size_bytes: metadata.len(), modified: (metadata.mtime(), metadata.mtime_nsec()) }
     }
 
-    /// Fails if a file is no longer this version.
-    pub fn check(self, path: &Path, metadata: &Metadata) -> Result<(), FileChanged> {
-        let now = Self::of(metadata);
-        // A copy on another file system may have lost the fraction of a second.
-        if now == self || now == (Self { modified: (self.modified.0, 0), ..self }) {
+    /// Fails if `metadata` shows that the file has changed since this version was recorded.
+    pub fn ensure_unchanged(self, path: &Path, metadata: &Metadata) -> Result<(), FileChanged> {
+        let current = Self::from_metadata(metadata);
+        // Copying the file to another file system may have truncated the timestamp to seconds.
+        if current == self || current == (Self { modified: (self.modified.0, 0), ..self }) {
             return Ok(());
         }
         Err(FileChanged { path: path.to_owned() })
@@ -212,13 +230,13 @@ impl FileVersion {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("'{}' has changed since it was split into chunks", shown(bytes_of(path)))]
+#[error("'{}' has changed since it was split into chunks", printable_path(path_to_bytes(path)))]
 pub struct FileChanged {
     path: PathBuf,
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("cannot read input '{}': {source}", shown(bytes_of(path)))]
+#[error("cannot read input '{}': {source}", printable_path(path_to_bytes(path)))]
 pub struct UnreadableInput {
     pub path: PathBuf,
     pub source: io::Error,
@@ -231,8 +249,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_anchor_splits_the_folder_here_from_the_place_there() {
-        for (text, path, place) in [
+    fn anchor_separates_local_dir_from_task_path() {
+        for (text, local_path, task_path) in [
             ("a/b", "a/b", "a/b"),
             ("./a", "a", "a"),
             ("/data/./x/y", "/data/x/y", "x/y"),
@@ -240,22 +258,26 @@ mod tests {
             ("dir/", "dir", "dir"),
             ("/./etc/hosts", "/./etc/hosts", "etc/hosts"),
         ] {
-            let input = Input::new(text.as_bytes(), false).unwrap();
-            assert_eq!((&input.text[..], &input.text[input.anchor..]), (path.as_bytes(), place.as_bytes()), "{text}");
+            let input = DeclaredInput::new(text.as_bytes(), false).unwrap();
+            assert_eq!(
+                (&input.local_path[..], &input.local_path[input.prefix_len..]),
+                (local_path.as_bytes(), task_path.as_bytes()),
+                "{text}"
+            );
         }
-        let output = Output::new(b"/out/./a/b", false).unwrap();
-        assert_eq!(output.target(b"a/b"), PathBuf::from("/out/a/b"));
+        let output = DeclaredOutput::new(b"/out/./a/b", false).unwrap();
+        assert_eq!(output.local_path(b"a/b"), PathBuf::from("/out/a/b"));
     }
 
     #[test]
-    fn paths_without_a_place_are_refused_with_the_way_out() {
+    fn paths_outside_task_directory_are_rejected_with_hint() {
         assert_eq!(
-            Input::new(b"/data/a.mov", false).unwrap_err().to_string(),
+            DeclaredInput::new(b"/data/a.mov", false).unwrap_err().to_string(),
             "'/data/a.mov' is outside the current directory: insert '/./' before the part of the path to recreate in \
              the task directory, as in /data/./a.mov"
         );
-        assert!(Input::new(b"../a", false).unwrap_err().to_string().contains(".././a"));
-        assert!(Input::new(b"/data/./../a", false).unwrap_err().to_string().contains("the part after '/./'"));
-        assert_eq!(Input::new(b"", false).unwrap_err().to_string(), "the path is empty");
+        assert!(DeclaredInput::new(b"../a", false).unwrap_err().to_string().contains(".././a"));
+        assert!(DeclaredInput::new(b"/data/./../a", false).unwrap_err().to_string().contains("the part after '/./'"));
+        assert_eq!(DeclaredInput::new(b"", false).unwrap_err().to_string(), "the path is empty");
     }
 }

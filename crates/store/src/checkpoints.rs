@@ -1,4 +1,5 @@
-//! The latest checkpoint of each unfinished task, as an archive in the batch directory. A newer one replaces it atomically.
+//! Stores the latest checkpoint of each unfinished task as an archive in the batch directory. A newer checkpoint
+//! replaces the stored one atomically.
 
 use std::fs;
 use std::io::{self, Write};
@@ -9,79 +10,87 @@ use titan_collections::SortedMap;
 use titan_platform::sync::lock;
 use titan_proto::id::{AttemptId, TaskId};
 
-use super::spool::SPOOL;
-use super::steady::Steady;
-use super::{disk, make_file, make_folders};
+use super::incremental_sync::IncrementalSyncFile;
+use super::spool::SPOOL_DIR;
+use super::{create_private_dir_all, create_private_file, disk};
 
-/// Subdirectory of the batch directory. Its files are named by task.
-pub const DIRECTORY: &str = "checkpoints";
+/// Subdirectory of the batch directory that holds one checkpoint file per task.
+pub const CHECKPOINTS_DIR: &str = "checkpoints";
 
-/// Returns where the checkpoint of a task is, if it has one.
-pub fn path(batch: &Path, task: TaskId) -> PathBuf {
-    batch.join(DIRECTORY).join(task.to_string())
+/// Returns the path of a task's checkpoint. The file may not exist.
+pub fn checkpoint_path(batch_dir: &Path, task: TaskId) -> PathBuf {
+    batch_dir.join(CHECKPOINTS_DIR).join(task.to_string())
 }
 
-/// The checkpoints of a batch. Clones share them.
+/// The checkpoints of a batch. Clones share the same state.
 #[derive(Debug, Clone)]
 pub struct Checkpoints {
-    batch: PathBuf,
-    /// The newest attempt that has saved each task's checkpoint. An older one may still run on a host that was unreachable.
-    writers: Arc<Mutex<SortedMap<TaskId, AttemptId>>>,
+    batch_dir: PathBuf,
+    /// The newest attempt that has saved a checkpoint, for each task. An older attempt may still be running on a host
+    /// that was unreachable, and must not overwrite that checkpoint.
+    latest_writers: Arc<Mutex<SortedMap<TaskId, AttemptId>>>,
 }
 
-/// A checkpoint that is arriving. It is deleted on drop.
+/// A checkpoint that is being received. Its temporary file is deleted on drop.
 #[derive(Debug)]
-pub struct Incoming {
+pub struct IncomingCheckpoint {
     attempt: AttemptId,
     path: PathBuf,
-    file: io::Result<Steady>,
-    bytes: u64,
+    file: io::Result<IncrementalSyncFile>,
+    received_bytes: u64,
     crc: crc32fast::Hasher,
 }
 
 impl Checkpoints {
-    pub fn new(batch: &Path) -> Self {
-        Self { batch: batch.to_owned(), writers: Arc::default() }
+    pub fn new(batch_dir: &Path) -> Self {
+        Self { batch_dir: batch_dir.to_owned(), latest_writers: Arc::default() }
     }
 
     pub fn find(&self, task: TaskId) -> Option<PathBuf> {
-        Some(path(&self.batch, task)).filter(|path| path.exists())
+        Some(checkpoint_path(&self.batch_dir, task)).filter(|path| path.exists())
     }
 
-    pub fn receive(&self, attempt: AttemptId) -> Incoming {
-        let spool = self.batch.join(SPOOL);
-        let path = spool.join(format!("{attempt}.checkpoint"));
-        let file = make_file(&path).map(|file| Steady::new(file, spool, 0));
-        Incoming { attempt, path, file, bytes: 0, crc: crc32fast::Hasher::new() }
+    pub fn receive(&self, attempt: AttemptId) -> IncomingCheckpoint {
+        let spool_dir = self.batch_dir.join(SPOOL_DIR);
+        let path = spool_dir.join(format!("{attempt}.checkpoint"));
+        let file = create_private_file(&path).map(|file| IncrementalSyncFile::new(file, spool_dir, 0));
+        IncomingCheckpoint { attempt, path, file, received_bytes: 0, crc: crc32fast::Hasher::new() }
     }
 
-    /// Makes a checkpoint the task's. Returns false if it is incomplete or outdated.
-    pub fn commit(&self, mut incoming: Incoming, task: TaskId, bytes: u64, crc: u32) -> io::Result<bool> {
-        if incoming.bytes != bytes || incoming.crc.clone().finalize() != crc {
+    /// Installs `incoming` as the task's checkpoint. Returns `false` if it is incomplete or a newer attempt has already
+    /// saved one.
+    pub fn commit(
+        &self,
+        mut incoming: IncomingCheckpoint,
+        task: TaskId,
+        expected_bytes: u64,
+        expected_crc: u32,
+    ) -> io::Result<bool> {
+        if incoming.received_bytes != expected_bytes || incoming.crc.clone().finalize() != expected_crc {
             return Ok(false);
         }
         std::mem::replace(&mut incoming.file, Err(io::ErrorKind::NotFound.into()))?.flush()?;
         disk::sync(&incoming.path)?;
-        make_folders(&self.batch.join(DIRECTORY))?;
-        let mut writers = lock(&self.writers);
-        if writers.get(&task).is_some_and(|writer| *writer > incoming.attempt) {
+        create_private_dir_all(&self.batch_dir.join(CHECKPOINTS_DIR))?;
+        let mut latest_writers = lock(&self.latest_writers);
+        if latest_writers.get(&task).is_some_and(|writer| *writer > incoming.attempt) {
             return Ok(false);
         }
-        writers.insert(task, incoming.attempt);
-        fs::rename(&incoming.path, path(&self.batch, task)).map(|()| true)
+        latest_writers.insert(task, incoming.attempt);
+        fs::rename(&incoming.path, checkpoint_path(&self.batch_dir, task)).map(|()| true)
     }
 
     /// Deletes the checkpoint of a task that has completed.
     pub fn remove(&self, task: TaskId) {
-        lock(&self.writers).remove(&task);
-        let _ = fs::remove_file(path(&self.batch, task));
+        lock(&self.latest_writers).remove(&task);
+        let _ = fs::remove_file(checkpoint_path(&self.batch_dir, task));
     }
 }
 
-impl Incoming {
-    /// An error is reported when the checkpoint is committed.
+impl IncomingCheckpoint {
+    /// Appends data to the checkpoint. A write error is deferred until [`Checkpoints::commit`].
     pub fn append(&mut self, data: &[u8]) {
-        self.bytes += data.len() as u64;
+        self.received_bytes += data.len() as u64;
         self.crc.update(data);
         if let Ok(Err(error)) = self.file.as_mut().map(|file| file.write_all(data)) {
             self.file = Err(error);
@@ -90,7 +99,7 @@ impl Incoming {
     }
 }
 
-impl Drop for Incoming {
+impl Drop for IncomingCheckpoint {
     fn drop(&mut self) {
         let _ = fs::remove_file(&self.path);
     }
@@ -103,15 +112,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_complete_checkpoint_of_the_newest_attempt_replaces_the_stored_one() {
-        let batch = tempfile::tempdir().unwrap();
-        make_folders(&batch.path().join(SPOOL)).unwrap();
-        let checkpoints = Checkpoints::new(batch.path());
+    fn incomplete_or_stale_checkpoint_is_rejected() {
+        let batch_dir = tempfile::tempdir().unwrap();
+        create_private_dir_all(&batch_dir.path().join(SPOOL_DIR)).unwrap();
+        let checkpoints = Checkpoints::new(batch_dir.path());
         let task = TaskId { job: JobId(0), index: 0 };
-        let save = |number, arrived: &str, sent: &str| {
-            let attempt = AttemptId { epoch: Epoch(1), number };
+        let save = |attempt_number, received: &str, sent: &str| {
+            let attempt = AttemptId { epoch: Epoch(1), number: attempt_number };
             let mut incoming = checkpoints.receive(attempt);
-            incoming.append(arrived.as_bytes());
+            incoming.append(received.as_bytes());
             checkpoints.commit(incoming, task, sent.len() as u64, crc32fast::hash(sent.as_bytes())).unwrap();
             fs::read_to_string(checkpoints.find(task).unwrap()).unwrap()
         };
@@ -119,6 +128,6 @@ mod tests {
         assert_eq!(save(2, "ond", "second"), "first");
         assert_eq!(save(1, "stale", "stale"), "first");
         assert_eq!(save(3, "third", "third"), "third");
-        assert_eq!(fs::read_dir(batch.path().join(SPOOL)).unwrap().count(), 0);
+        assert_eq!(fs::read_dir(batch_dir.path().join(SPOOL_DIR)).unwrap().count(), 0);
     }
 }

@@ -1,4 +1,5 @@
-//! The directory of one batch, with its journal and spool. It outlives the process, unless nothing was started.
+//! The directory of one batch, including its journal and spool. The directory outlives the process once the batch has
+//! started.
 
 use std::fs::{self, DirBuilder, File};
 use std::hash::{BuildHasher, RandomState};
@@ -10,112 +11,118 @@ use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 
 use titan_config::Error;
-use titan_config::paths::named;
-use titan_manager::journal::{Boot, Entry, Past};
-use titan_manager::{End, Verdict};
+use titan_config::paths::error_with_path;
+use titan_manager::journal::{BootId, JournalEntry, RecoveredState};
+use titan_manager::{BatchCompletion, FinishReason};
 use titan_proto::id::{BatchId, TaskId};
-use titan_spec::batch::{Job, Lists};
+use titan_spec::batch::{Job, ValueLists};
 
-use super::ended::{BatchState, EndMark};
-use super::journal::{Journal, Recovery, UNSURE};
-use super::live::Live;
-use super::lock::{Lock, take_lock};
-use super::specification::{self, Convert, Heading, Specification};
-use super::temporaries::{Temporaries, remove_left};
-use super::{Stored, mailbox, make_folders};
-use crate::intake::Intake;
-use crate::spool::{Damaged, SPOOL, Spool, spool_of};
+use super::end_marker::{BatchLifecycle, EndMarker};
+use super::journal::{BatchJournal, JOURNAL_FAILED_MARKER, RecoveryScope};
+use super::lock::{ExclusiveLock, lock_batch};
+use super::progress::BatchProgress;
+use super::specification::{self, BatchHeader, BatchSpecification, LegacyConverter};
+use super::temp_files::{TempFileRegistry, remove_stale_temp_files};
+use super::{StoredBatch, create_private_dir_all, mailbox};
+use crate::saved_pipe::SavedPipe;
+use crate::spool::{SPOOL_DIR, Spool, StoredResultError, batch_spool};
 use crate::system::System;
 use crate::versions::VersionStore;
-use crate::{ending, values};
+use crate::{shutdown, values};
 
-/// Subdirectory with the snapshot of the shared inputs.
-pub const SNAPSHOT: &str = "snapshot";
-/// Subdirectory with the results whose files are not all at their paths, named by task.
-pub const UNDELIVERED: &str = "undelivered";
-/// Subdirectory with the local files that tasks have replaced without having been sent them.
-pub const REPLACED: &str = "replaced";
-/// Subdirectory with a file for each directory that `titan fetch` has created, which lists the attempts in it.
-pub const FETCHED: &str = "fetched";
-/// Marker file of a cancelled batch whose spool has results that were not printed.
-pub(super) const UNPRINTED: &str = "unprinted";
+/// Subdirectory that holds the snapshot of the shared inputs.
+pub const SNAPSHOT_DIR: &str = "snapshot";
+/// Subdirectory that holds results whose output files could not all be moved to their destinations, one file per task.
+pub const UNDELIVERED_DIR: &str = "undelivered";
+/// Subdirectory that holds backups of local files that a task overwrote without having received them as input.
+pub const REPLACED_DIR: &str = "replaced";
+/// Subdirectory that tracks `titan fetch`. For each download directory, a file lists the attempts that were fetched
+/// into it.
+pub const FETCHED_DIR: &str = "fetched";
+/// Marker file of a cancelled batch whose spool still has unprinted results.
+pub(super) const UNPRINTED_MARKER: &str = "unprinted";
 
-/// A batch's directory, whose lock is held until it is dropped.
+/// An open batch directory. Holds the directory's lock until dropped.
 #[derive(Debug)]
 pub struct BatchDir {
     id: BatchId,
     path: PathBuf,
     system: Arc<dyn System>,
-    temporaries: Temporaries,
-    journal: Journal,
+    temp_files: TempFileRegistry,
+    journal: BatchJournal,
     spool: Spool,
-    /// The pipe that the batch's values come from, if they come from one.
-    intake: OnceLock<Intake>,
-    /// Random secret that nobody else can guess.
+    /// The pipe that supplies the batch's values, if any.
+    saved_pipe: OnceLock<SavedPipe>,
+    /// The batch's random secret.
     secret: u64,
-    /// True if something was begun, so that the directory stays.
-    stays: AtomicBool,
-    /// The last field, so that it is released after the journal has been closed.
-    _lock: Lock,
+    /// Set once the batch has started. Otherwise the directory is removed on drop.
+    keep_on_drop: AtomicBool,
+    /// Declared last, so that the lock is released after the journal is closed.
+    _lock: ExclusiveLock,
 }
 
-/// A batch that is resumed.
+/// A batch that was opened for resuming, with the state recovered from its journal.
 #[derive(Debug)]
-pub struct Opened {
+pub struct OpenedBatch {
     pub directory: BatchDir,
-    pub specification: Specification,
-    pub past: Past,
+    pub specification: BatchSpecification,
+    pub recovered: RecoveredState,
 }
 
-/// End of a batch, as it is noted in the batch's directory.
+/// The outcome of a manager's run, as recorded in the batch directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Conclusion {
-    pub verdict: Verdict,
+pub struct BatchExit {
+    pub completion: BatchCompletion,
     pub exit_code: u8,
-    /// True if nothing is left to be resumed.
+    /// Whether the batch has finished permanently, with nothing left to resume.
     pub is_final: bool,
-    /// State that the batch has come to.
-    pub state: BatchState,
-    /// When the batch ended, in Unix milliseconds, if that was earlier and on its hosts.
+    pub state: BatchLifecycle,
+    /// The finish time in Unix milliseconds, if the batch finished earlier while detached. `None` means now.
     pub ended_at_ms: Option<u64>,
 }
 
 impl BatchDir {
-    /// Creates and locks a new directory in `batches`.
-    pub(super) fn create(system: &Arc<dyn System>, batches: &Path, specification: &Specification) -> io::Result<Self> {
-        Self::create_with(system, batches, specification.secret, |path| {
+    /// Creates and locks a new batch directory in `store_dir`.
+    pub(super) fn create(
+        system: &Arc<dyn System>,
+        store_dir: &Path,
+        specification: &BatchSpecification,
+    ) -> io::Result<Self> {
+        Self::create_with(system, store_dir, specification.secret, |path| {
             specification.write(path)?;
             mailbox::create(path)?;
-            Journal::open(system, path, |_, _| ()).map_err(io::Error::other)
+            BatchJournal::open(system, path, |_, _| ()).map_err(io::Error::other)
         })
     }
 
-    /// Creates a directory without a specification. It is removed on drop or, after a kill, when the next batch starts.
-    pub(super) fn create_ephemeral(system: &Arc<dyn System>, batches: &Path, secret: u64) -> io::Result<Self> {
-        Self::create_with(system, batches, secret, |_| Ok(Journal::none()))
+    /// Creates a directory without a specification or journal. It is removed on drop or, if the process is killed, when
+    /// the next batch starts.
+    pub(super) fn create_ephemeral(system: &Arc<dyn System>, store_dir: &Path, secret: u64) -> io::Result<Self> {
+        Self::create_with(system, store_dir, secret, |_| Ok(BatchJournal::disabled()))
     }
 
     fn create_with(
         system: &Arc<dyn System>,
-        batches: &Path,
+        store_dir: &Path,
         secret: u64,
-        open_journal: impl FnOnce(&Path) -> io::Result<Journal>,
+        open_journal: impl FnOnce(&Path) -> io::Result<BatchJournal>,
     ) -> io::Result<Self> {
-        let (id, path) = make_unused(batches).map_err(|error| named(batches, &error))?;
-        let made = lock_new(&path).and_then(|lock| Self::new(system, id, &path, secret, open_journal(&path)?, lock));
-        made.inspect_err(|_| drop(fs::remove_dir_all(&path)))
+        let (id, path) = create_unique_dir(store_dir).map_err(|error| error_with_path(store_dir, &error))?;
+        let result =
+            lock_new_dir(&path).and_then(|lock| Self::new(system, id, &path, secret, open_journal(&path)?, lock));
+        result.inspect_err(|_| drop(fs::remove_dir_all(&path)))
     }
 
     /// Creates a working directory for a manager whose log is stored elsewhere. It is removed on drop.
-    pub fn scratch(
+    pub fn create_scratch(
         system: &Arc<dyn System>,
         id: BatchId,
         path: &Path,
         secret: u64,
-        journal: Journal,
+        journal: BatchJournal,
     ) -> io::Result<Self> {
-        make_folders(&path.join(SPOOL))?;
-        Self::new(system, id, path, secret, journal, lock_new(path)?)
+        create_private_dir_all(&path.join(SPOOL_DIR))?;
+        Self::new(system, id, path, secret, journal, lock_new_dir(path)?)
     }
 
     fn new(
@@ -123,19 +130,19 @@ impl BatchDir {
         id: BatchId,
         path: &Path,
         secret: u64,
-        journal: Journal,
-        lock: Lock,
+        journal: BatchJournal,
+        lock: ExclusiveLock,
     ) -> io::Result<Self> {
         Ok(Self {
             id,
             path: path.to_owned(),
             system: Arc::clone(system),
-            temporaries: Temporaries::begin(path)?,
+            temp_files: TempFileRegistry::new(path)?,
             journal,
-            spool: spool_of(path),
-            intake: OnceLock::new(),
+            spool: batch_spool(path),
+            saved_pipe: OnceLock::new(),
             secret,
-            stays: AtomicBool::new(false),
+            keep_on_drop: AtomicBool::new(false),
             _lock: lock,
         })
     }
@@ -144,95 +151,105 @@ impl BatchDir {
         system: &Arc<dyn System>,
         id: &BatchId,
         path: &Path,
-        convert: Convert<'_>,
-    ) -> Result<Opened, Error> {
-        let cannot = |problem: &dyn std::fmt::Display| {
-            let problem = format!("cannot resume batch {id}: {problem}");
-            Error::local(problem).with_hint(format!("the batch's remaining files are in {}", path.display()))
+        convert: LegacyConverter<'_>,
+    ) -> Result<OpenedBatch, Error> {
+        let resume_error = |cause: &dyn std::fmt::Display| {
+            let message = format!("cannot resume batch {id}: {cause}");
+            Error::local(message).with_hint(format!("the batch's remaining files are in {}", path.display()))
         };
-        check_ours(path).map_err(|problem| cannot(&problem))?;
-        let lock = match take_lock(path).map_err(|error| cannot(&error))? {
+        check_owned_dir(path).map_err(|error| resume_error(&error))?;
+        let lock = match lock_batch(path).map_err(|error| resume_error(&error))? {
             Ok(lock) => lock,
             Err(holder) => {
-                let problem = format!("batch {id} is already being run by {holder}");
+                let message = format!("batch {id} is already being run by {holder}");
                 let hint = format!("monitor it with: titan status {id}; cancel it with: titan cancel {id}");
-                return Err(Error::usage(problem).with_hint(hint));
+                return Err(Error::usage(message).with_hint(hint));
             }
         };
-        mailbox::create(path).map_err(|error| cannot(&error))?;
-        let mut specification = Specification::read(path, convert).map_err(|error| Error {
+        mailbox::create(path).map_err(|error| resume_error(&error))?;
+        let mut specification = BatchSpecification::read(path, convert).map_err(|error| Error {
             kind: error.kind,
-            remedy: error.remedy.clone().or(cannot(&error).remedy),
+            remedy: error.remedy.clone().or(resume_error(&error).remedy),
             problem: format!("cannot resume batch {id}: {}", error.problem),
         })?;
-        let mut past = Past::default();
-        let journal = Journal::open(system, path, |entry, is_sure| past.add(entry, is_sure));
-        let in_file = |error| named(&path.join(super::journal::FILE), &io::Error::other(error));
-        let journal = journal.map_err(|error| cannot(&in_file(error)))?;
-        specification.batch.apply_updates(&past);
-        journal.write(Live::left_running(path, &past.hosts), None);
-        remove_left(path, id);
+        let mut recovered = RecoveredState::default();
+        let journal = BatchJournal::open(system, path, |entry, is_synced| recovered.add(entry, is_synced));
+        let with_journal_path =
+            |error| error_with_path(&path.join(super::journal::JOURNAL_FILE), &io::Error::other(error));
+        let journal = journal.map_err(|error| resume_error(&with_journal_path(error)))?;
+        specification.batch.apply_updates(&recovered);
+        journal.write(BatchProgress::orphaned_attempt_entries(path, &recovered.hosts), None);
+        remove_stale_temp_files(path, id);
         let directory = Self::new(system, id.clone(), path, specification.secret, journal, lock);
-        let directory = directory.map_err(|error| cannot(&error))?;
-        directory.stays.store(true, Ordering::Relaxed);
+        let directory = directory.map_err(|error| resume_error(&error))?;
+        directory.keep_on_drop.store(true, Ordering::Relaxed);
         if specification.batch.jobs.iter().any(Job::is_command) {
             directory.spool.retain_output();
         }
-        let superseded = past.superseded.iter().filter_map(|(task, end)| Some((*task, end.attempt?)));
-        directory.spool.load(past.holders().chain(superseded)).map_err(|error| cannot(&error))?;
-        directory.check_results(&mut past).map_err(|error| cannot(&error))?;
-        if path.join(UNSURE).exists() {
-            // The last records may be missing, so the batch is treated as if its machine had stopped.
-            past.boot = Boot::Unknown;
+        let superseded =
+            recovered.superseded_failures.iter().filter_map(|(task, outcome)| Some((*task, outcome.attempt?)));
+        directory.spool.load(recovered.result_attempts().chain(superseded)).map_err(|error| resume_error(&error))?;
+        directory.verify_results(&mut recovered).map_err(|error| resume_error(&error))?;
+        if path.join(JOURNAL_FAILED_MARKER).exists() {
+            // The last journal entries may be missing, so recover as if the machine had crashed.
+            recovered.boot = BootId::Unknown;
         }
-        Ok(Opened { directory, specification, past })
+        Ok(OpenedBatch { directory, specification, recovered })
     }
 
-    /// Checks that the results that are to be used again are as they were. A task whose result has changed runs again,
-    /// if nobody was told of the result or a computation had made it.
-    fn check_results(&self, past: &mut Past) -> io::Result<()> {
+    /// Verifies the spooled results that the resumed batch depends on.
+    ///
+    /// A task whose result is missing runs again. A corrupt result is an error, unless it was never reported or came
+    /// from a kernel; in those cases the task also runs again.
+    fn verify_results(&self, recovered: &mut RecoveredState) -> io::Result<()> {
         let spool = &self.spool;
-        if (past.boot != self.boot() || past.boot == Boot::Unknown) && past.boot != Boot::Replicated {
-            // Unfinished results weren't synced to the disk before the machine stopped.
-            spool.remove_parts();
+        if (recovered.boot != self.boot() || recovered.boot == BootId::Unknown) && recovered.boot != BootId::Replicated
+        {
+            // Partial results are not synced, so they cannot be trusted after a reboot.
+            spool.remove_partials();
         }
-        past.half_reused().into_iter().for_each(|task| self.reopen(past, task));
-        for result in past.results() {
-            match spool.check(result.task, result.summary) {
+        recovered.partially_reused_tasks().into_iter().for_each(|task| self.reopen(recovered, task));
+        for result in recovered.required_results() {
+            match spool.verify(result.task, result.summary) {
                 Ok(()) => {}
-                Err(Damaged::Missing) => self.reopen(past, result.task),
-                Err(_) if !result.is_sure || result.is_computed => {
+                Err(StoredResultError::Missing) => self.reopen(recovered, result.task),
+                Err(_) if !result.is_synced || result.is_computed => {
                     spool.remove(result.task);
-                    self.reopen(past, result.task);
+                    self.reopen(recovered, result.task);
                 }
-                Err(damaged) => {
+                Err(error) => {
                     let path = spool.path(result.task);
-                    let problem = format!("{}: {damaged}; delete the file to rerun its task", path.display());
-                    return Err(io::Error::other(problem));
+                    let message = format!("{}: {error}; delete the file to rerun its task", path.display());
+                    return Err(io::Error::other(message));
                 }
             }
         }
         Ok(())
     }
 
-    /// Makes a task run again if its result is gone. This is for new tries of what has FAILED: a task whose files
-    /// couldn't be put in their places needn't run again as long as its result is here.
-    pub fn reopen_without_result(&self, past: &mut Past) {
-        for result in past.results() {
-            if !self.spool.has(result.task) {
-                self.reopen(past, result.task);
+    /// Reopens the tasks whose results are no longer in the spool.
+    ///
+    /// Used when retrying failed tasks. A task that failed only because its output files could not be moved into place
+    /// does not have to run again while its result is still spooled.
+    pub fn reopen_tasks_without_results(&self, recovered: &mut RecoveredState) {
+        for result in recovered.required_results() {
+            if !self.spool.has_result(result.task) {
+                self.reopen(recovered, result.task);
             }
         }
     }
 
-    /// Makes a task run again. This is noted, since later titans mustn't look for its result either.
-    pub fn reopen(&self, past: &mut Past, task: TaskId) {
-        past.reopen(task);
-        self.journal.append([Entry::Reopened { task }], None);
-        if past.downloaded.0 > 0 {
+    /// Marks a task to run again. The change is journaled, so that later managers do not expect the old result either.
+    pub fn reopen(&self, recovered: &mut RecoveredState, task: TaskId) {
+        recovered.reopen(task);
+        self.journal.append([JournalEntry::Reopened { task }], None);
+        if recovered.download_positions.0 > 0 {
             // If the batch is still on its hosts, the next download fetches the result again.
-            past.downloaded.0 = 0;
-            self.journal.append([Entry::Downloaded { from: 0, until: past.downloaded.1 }], None);
+            recovered.download_positions.0 = 0;
+            self.journal.append(
+                [JournalEntry::Downloaded { results_position: 0, entries_position: recovered.download_positions.1 }],
+                None,
+            );
         }
         self.journal.flush();
     }
@@ -250,17 +267,17 @@ impl BatchDir {
         &self.path
     }
 
-    /// Returns the batch as other commands find it.
-    pub fn stored(&self) -> Stored {
-        let (began, heading) = Heading::read(&self.path).unwrap_or((SystemTime::UNIX_EPOCH, None));
-        Stored { id: self.id.clone(), path: self.path.clone(), began, heading }
+    /// Returns the batch as [`crate::BatchStore::list`] would report it.
+    pub fn to_stored(&self) -> StoredBatch {
+        let (created_at, header) = BatchHeader::read(&self.path).unwrap_or((SystemTime::UNIX_EPOCH, None));
+        StoredBatch { id: self.id.clone(), path: self.path.clone(), created_at, header }
     }
 
     pub fn spool(&self) -> Spool {
         self.spool.clone()
     }
 
-    pub fn journal(&self) -> &Journal {
+    pub fn journal(&self) -> &BatchJournal {
         &self.journal
     }
 
@@ -268,88 +285,91 @@ impl BatchDir {
         &self.system
     }
 
-    /// Returns what a later manager must know to tell whether entries that were flushed but not committed can be missing.
-    pub fn boot(&self) -> Boot {
-        match self.journal.recovery() {
-            Recovery::SameMachine => self.system.boot_id().into(),
-            Recovery::AnyReplica { .. } => Boot::Replicated,
+    /// Returns the boot ID to record in the journal. A later manager uses it to decide whether flushed but uncommitted
+    /// entries may have been lost.
+    pub fn boot(&self) -> BootId {
+        match self.journal.recovery_scope() {
+            RecoveryScope::SameMachine => self.system.boot_id().into(),
+            RecoveryScope::AnyReplica { .. } => BootId::Replicated,
         }
     }
 
-    pub fn temporaries(&self) -> Temporaries {
-        self.temporaries.clone()
+    pub fn temp_files(&self) -> TempFileRegistry {
+        self.temp_files.clone()
     }
 
-    /// Keeps in this directory what the pipe gives that the batch's values come from.
-    pub fn take_in(&self, intake: Intake) -> io::Result<()> {
-        intake.keep_in(&self.path)?;
-        self.intake.get_or_init(|| intake);
+    /// Starts saving the pipe that supplies the batch's values in this directory.
+    pub fn attach_pipe(&self, saved_pipe: SavedPipe) -> io::Result<()> {
+        saved_pipe.save_to(&self.path)?;
+        self.saved_pipe.get_or_init(|| saved_pipe);
         Ok(())
     }
 
-    /// Reopens what an earlier process has saved of the pipe among `lists`, if anything. `more` continues it.
-    pub fn reopen_pipe(&self, lists: &Lists, more: Option<File>) -> io::Result<()> {
-        let Some(name) = lists.pipe().filter(|_| Intake::is_kept(&self.path)) else { return Ok(()) };
-        self.take_in(Intake::go_on(name, values::framing(lists), &self.path, more)?)
+    /// Reopens the pipe input that a previous process saved, if `lists` has a pipe. `more_input` is appended to the
+    /// saved input.
+    pub fn reopen_pipe(&self, lists: &ValueLists, more_input: Option<File>) -> io::Result<()> {
+        let Some(name) = lists.pipe_name().filter(|_| SavedPipe::exists(&self.path)) else { return Ok(()) };
+        self.attach_pipe(SavedPipe::reopen(name, values::pipe_framing(lists), &self.path, more_input)?)
     }
 
-    /// Returns the pipe that the batch's values come from.
-    pub fn intake(&self) -> Option<&Intake> {
-        self.intake.get()
+    /// Returns the pipe that supplies the batch's values, if any.
+    pub fn saved_pipe(&self) -> Option<&SavedPipe> {
+        self.saved_pipe.get()
     }
 
-    /// Commits the entry with which a manager starts. From then on, a directory that can be resumed is kept.
-    pub async fn begin(&self, began: Entry) -> io::Result<()> {
-        super::ended::remove(&self.path);
-        let _ = fs::remove_file(self.path.join(UNPRINTED));
-        self.spool.prepare()?;
-        self.journal.append([began], None);
+    /// Commits a manager's first journal entry. From then on, a resumable directory is no longer removed on drop.
+    pub async fn record_start(&self, start_entry: JournalEntry) -> io::Result<()> {
+        super::end_marker::remove(&self.path);
+        let _ = fs::remove_file(self.path.join(UNPRINTED_MARKER));
+        self.spool.create_dir()?;
+        self.journal.append([start_entry], None);
         self.journal.commit().await?;
-        self.stays.store(self.path.join(specification::FILE).exists(), Ordering::Relaxed);
+        self.keep_on_drop.store(self.path.join(specification::SPECIFICATION_FILE).exists(), Ordering::Relaxed);
         Ok(())
     }
 
-    /// Makes the directory go when this value is dropped. For a new batch that was rejected before any task started.
+    /// Marks the directory for removal on drop. Used for a new batch that was rejected before any task started.
     pub fn discard(&self) {
-        self.stays.store(false, Ordering::Relaxed);
+        self.keep_on_drop.store(false, Ordering::Relaxed);
     }
 
-    /// Makes [`BatchDir::conclude`] keep what a resume needs to print the remaining results. The log has a request to cancel.
+    /// Makes [`BatchDir::record_exit`] keep the files that a resume needs to print the remaining results. The journal
+    /// must already contain a cancel request.
     pub fn keep_unprinted(&self) -> io::Result<()> {
-        super::make_file(&self.path.join(UNPRINTED)).map(drop)
+        super::create_private_file(&self.path.join(UNPRINTED_MARKER)).map(drop)
     }
 
-    /// Notes that the manager's work has ended. If the batch is over for good, its outcome is kept, and what it would
-    /// need to go on is deleted.
-    pub fn conclude(&self, conclusion: Conclusion) -> io::Result<()> {
-        let Conclusion { verdict, exit_code, is_final, state, ended_at_ms } = conclusion;
+    /// Records that the manager has stopped. If the batch has finished permanently, also writes the end marker and
+    /// deletes the files that only a resume would need.
+    pub fn record_exit(&self, exit: BatchExit) -> io::Result<()> {
+        let BatchExit { completion, exit_code, is_final, state, ended_at_ms } = exit;
         let at_ms = ended_at_ms.unwrap_or_else(super::now_ms);
-        if !ending::signal_came() {
-            self.intake().iter().for_each(|intake| intake.confirm());
+        if !shutdown::signal_received() {
+            self.saved_pipe().iter().for_each(|saved_pipe| saved_pipe.mark_complete());
         }
-        self.journal.write([Entry::Ended { verdict, exit_code, is_final, at_ms }], None);
+        self.journal.write([JournalEntry::ManagerExited { completion, exit_code, is_final, at_ms }], None);
         self.journal.sync()?;
-        Live::forget(&self.path);
+        BatchProgress::remove(&self.path);
         if is_final {
-            EndMark { state, verdict, exit_code, at_ms }.write(&self.path)?;
+            EndMarker { state, completion, exit_code, at_ms }.write(&self.path)?;
         }
-        if is_final && !self.path.join(UNPRINTED).exists() {
-            self.spool.conclude();
+        if is_final && !self.path.join(UNPRINTED_MARKER).exists() {
+            self.spool.clean_up();
             // Failed tasks may still be retried.
-            if state != BatchState::Failed {
-                let _ = fs::remove_dir_all(self.path.join(SNAPSHOT));
+            if state != BatchLifecycle::Failed {
+                let _ = fs::remove_dir_all(self.path.join(SNAPSHOT_DIR));
             }
-            if state == BatchState::Completed {
-                let _ = fs::remove_dir_all(self.path.join(super::checkpoints::DIRECTORY));
+            if state == BatchLifecycle::Completed {
+                let _ = fs::remove_dir_all(self.path.join(super::checkpoints::CHECKPOINTS_DIR));
             }
-            if state != BatchState::Failed && !matches!(verdict.end, End::Halted(_)) {
-                let _ = fs::remove_file(self.path.join(crate::intake::STDIN));
-                VersionStore::of_batch(&self.path).trim();
+            if state != BatchLifecycle::Failed && !matches!(completion.reason, FinishReason::Halted(_)) {
+                let _ = fs::remove_file(self.path.join(crate::saved_pipe::STDIN_FILE));
+                VersionStore::new(&self.path).trim();
             }
-            let _ = fs::remove_file(self.path.join(UNSURE));
-            // A batch that was halted may be resumed, and needs its input again.
-            if !matches!(verdict.end, End::Halted(_)) {
-                Intake::remove(&self.path);
+            let _ = fs::remove_file(self.path.join(JOURNAL_FAILED_MARKER));
+            // A halted batch can still be resumed, and then needs its input.
+            if !matches!(completion.reason, FinishReason::Halted(_)) {
+                SavedPipe::remove(&self.path);
             }
         }
         Ok(())
@@ -358,35 +378,35 @@ impl BatchDir {
 
 impl Drop for BatchDir {
     fn drop(&mut self) {
-        self.temporaries.remove_all();
-        if !self.stays.load(Ordering::Relaxed) {
+        self.temp_files.remove_all();
+        if !self.keep_on_drop.load(Ordering::Relaxed) {
             let _ = fs::remove_dir_all(&self.path);
         }
-        // Shows others that nobody works on the batch any more.
-        Live::forget(&self.path);
+        // Signal to other processes that the batch is no longer running.
+        BatchProgress::remove(&self.path);
         mailbox::remove(&self.path);
     }
 }
 
-fn lock_new(path: &Path) -> io::Result<Lock> {
-    take_lock(path)?.map_err(|holder| named(path, &io::Error::other(holder.to_string())))
+fn lock_new_dir(path: &Path) -> io::Result<ExclusiveLock> {
+    lock_batch(path)?.map_err(|holder| error_with_path(path, &io::Error::other(holder.to_string())))
 }
 
-/// Checks that a path is a directory of this user. Any other, or a link to one, can't be trusted.
-pub(super) fn check_ours(path: &Path) -> io::Result<()> {
-    let data = fs::symlink_metadata(path)?;
-    let problem = match data.is_dir() {
+/// Checks that `path` is a directory owned by the current user. Symlinks and other users' directories are untrusted.
+pub(super) fn check_owned_dir(path: &Path) -> io::Result<()> {
+    let metadata = fs::symlink_metadata(path)?;
+    let message = match metadata.is_dir() {
         false => "is not a directory",
-        true if data.uid() != rustix::process::geteuid().as_raw() => "is owned by another user",
+        true if metadata.uid() != rustix::process::geteuid().as_raw() => "is owned by another user",
         true => return Ok(()),
     };
-    Err(named(path, &io::Error::other(problem)))
+    Err(error_with_path(path, &io::Error::other(message)))
 }
 
-fn make_unused(batches: &Path) -> io::Result<(BatchId, PathBuf)> {
+fn create_unique_dir(store_dir: &Path) -> io::Result<(BatchId, PathBuf)> {
     loop {
         let id = BatchId::from_random(RandomState::new().hash_one(std::process::id()));
-        let path = batches.join(id.as_str());
+        let path = store_dir.join(id.as_str());
         match DirBuilder::new().mode(0o700).create(&path) {
             Ok(()) => return Ok((id, path)),
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
@@ -397,148 +417,161 @@ fn make_unused(batches: &Path) -> io::Result<(BatchId, PathBuf)> {
 
 #[cfg(test)]
 mod tests {
-    use titan_manager::{End, Lifecycle, Record, TaskEnd};
-    use titan_proto::command::ProcessEnd;
+    use titan_manager::{FinishReason, ManagerRecord, TaskLifecycle, TaskOutcome};
+    use titan_proto::command::ProcessExit;
     use titan_proto::files::BlobId;
     use titan_proto::id::{AttemptId, Epoch, JobId};
     use titan_proto::message::ResultSummary;
 
-    use super::super::lock::holder;
+    use super::super::lock::batch_holder;
     use super::*;
-    use crate::specification::refuse;
-    use crate::{Store, any_batch};
+    use crate::specification::reject_legacy;
+    use crate::{BatchStore, create_test_batch};
     use titan_config::ErrorKind;
 
-    fn begin(batch: &BatchDir, epoch: u32) {
+    fn start_epoch(batch: &BatchDir, epoch: u32) {
         let epoch = Epoch(epoch);
-        let plan = BlobId([0; 32]);
-        let boot = Boot::Unknown;
-        let began =
-            Entry::Began { epoch, boot, hosts: Vec::new(), jobs: Vec::new(), plan, retries_failed: false, at_ms: 0 };
-        tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(batch.begin(began)).unwrap();
+        let plan_hash = BlobId([0; 32]);
+        let boot = BootId::Unknown;
+        let start_entry = JournalEntry::ManagerStarted {
+            epoch,
+            boot,
+            hosts: Vec::new(),
+            jobs: Vec::new(),
+            plan_hash,
+            retries_failed: false,
+            at_ms: 0,
+        };
+        tokio::runtime::Builder::new_current_thread()
+            .build()
+            .unwrap()
+            .block_on(batch.record_start(start_entry))
+            .unwrap();
     }
 
     #[test]
-    fn a_batch_that_was_never_begun_leaves_nothing_behind() {
-        let folder = tempfile::tempdir().unwrap();
-        let batches = folder.path().join("titan/batches");
-        let batch = any_batch(&batches);
-        let temporary = folder.path().join(format!("x-{}", batch.id()));
-        let temporaries = batch.temporaries();
-        temporaries.make(&temporary, || fs::write(&temporary, "x")).unwrap();
-        let theirs = folder.path().join(format!("theirs-{}", batch.id()));
-        fs::write(&theirs, "").unwrap();
-        assert!(temporaries.make(&theirs, || fs::create_dir(&theirs)).is_err(), "it is there already");
+    fn unstarted_batch_is_removed_on_drop() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let store_dir = temp_dir.path().join("titan/batches");
+        let batch = create_test_batch(&store_dir);
+        let temp_file = temp_dir.path().join(format!("x-{}", batch.id()));
+        let temp_files = batch.temp_files();
+        temp_files.create(&temp_file, || fs::write(&temp_file, "x")).unwrap();
+        let foreign_file = temp_dir.path().join(format!("theirs-{}", batch.id()));
+        fs::write(&foreign_file, "").unwrap();
+        assert!(temp_files.create(&foreign_file, || fs::create_dir(&foreign_file)).is_err(), "the path already exists");
         assert!(batch.path().is_dir());
         drop(batch);
-        assert!(!temporary.exists() && theirs.exists());
-        assert!(temporaries.make(&temporary, || Ok(())).is_err(), "nothing is made after the end");
-        let left: Vec<_> = fs::read_dir(&batches).unwrap().map(|entry| entry.unwrap().file_name()).collect();
-        assert_eq!(left, [".lock"]);
+        assert!(!temp_file.exists() && foreign_file.exists());
+        assert!(temp_files.create(&temp_file, || Ok(())).is_err(), "the registry is closed");
+        let remaining: Vec<_> = fs::read_dir(&store_dir).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+        assert_eq!(remaining, [".lock"]);
     }
 
     #[test]
-    fn a_batch_that_was_begun_can_be_gone_on_with_by_one_titan_at_a_time() {
-        let folder = tempfile::tempdir().unwrap();
-        let store = Store::at(folder.path());
-        let batch = any_batch(folder.path());
-        begin(&batch, 1);
+    fn only_one_process_can_open_started_batch() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let store = BatchStore::new(temp_dir.path());
+        let batch = create_test_batch(temp_dir.path());
+        start_epoch(&batch, 1);
         let id = batch.id().clone();
-        let stored = store.named(id.as_str()).unwrap();
-        let refused = store.open(&stored, &refuse).unwrap_err();
-        assert_eq!(refused.kind, ErrorKind::Asked);
-        let message = refused.problem;
+        let stored = store.resolve(id.as_str()).unwrap();
+        let error = store.open(&stored, &reject_legacy).unwrap_err();
+        assert_eq!(error.kind, ErrorKind::Usage);
+        let message = error.problem;
         assert!(message.contains(&format!("titan process {} on ", std::process::id())), "{message}");
-        assert_eq!(holder(&stored.path).unwrap().pid, std::process::id());
+        assert_eq!(batch_holder(&stored.path).unwrap().pid, std::process::id());
         drop(batch);
-        let opened = store.open(&stored, &refuse).unwrap();
-        assert_eq!((opened.past.epoch, opened.directory.id()), (Epoch(1), &id));
+        let opened = store.open(&stored, &reject_legacy).unwrap();
+        assert_eq!((opened.recovered.epoch, opened.directory.id()), (Epoch(1), &id));
     }
 
     #[test]
-    fn of_a_batch_that_is_over_stays_what_it_has_come_to() {
-        let folder = tempfile::tempdir().unwrap();
-        let store = Store::at(folder.path());
-        let batch = any_batch(folder.path());
-        begin(&batch, 1);
-        let verdict = Verdict { end: End::Done, completed: 1, failed: 0, cancelled: 0 };
+    fn finished_batch_keeps_outcome_and_removes_spool() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let store = BatchStore::new(temp_dir.path());
+        let batch = create_test_batch(temp_dir.path());
+        start_epoch(&batch, 1);
+        let completion = BatchCompletion { reason: FinishReason::Done, completed: 1, failed: 0, cancelled: 0 };
         batch
-            .conclude(Conclusion {
-                verdict,
+            .record_exit(BatchExit {
+                completion,
                 exit_code: 0,
                 is_final: true,
-                state: BatchState::Completed,
+                state: BatchLifecycle::Completed,
                 ended_at_ms: None,
             })
             .unwrap();
-        let stored = store.named(batch.id().as_str()).unwrap();
+        let stored = store.resolve(batch.id().as_str()).unwrap();
         drop(batch);
-        assert!(!stored.path.join(SPOOL).exists());
-        let opened = store.open(&stored, &refuse).unwrap();
-        assert!(opened.past.ended.is_some_and(|ended| ended.is_final && ended.verdict == verdict));
+        assert!(!stored.path.join(SPOOL_DIR).exists());
+        let opened = store.open(&stored, &reject_legacy).unwrap();
+        assert!(opened.recovered.exit.is_some_and(|exit| exit.is_final && exit.completion == completion));
     }
 
     #[test]
-    fn a_journal_that_is_damaged_is_told_and_left_as_it_is() {
-        let folder = tempfile::tempdir().unwrap();
-        let store = Store::at(folder.path());
-        let batch = any_batch(folder.path());
-        begin(&batch, 1);
-        begin(&batch, 2);
-        let stored = store.named(batch.id().as_str()).unwrap();
+    fn corrupt_journal_is_reported_and_left_unchanged() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let store = BatchStore::new(temp_dir.path());
+        let batch = create_test_batch(temp_dir.path());
+        start_epoch(&batch, 1);
+        start_epoch(&batch, 2);
+        let stored = store.resolve(batch.id().as_str()).unwrap();
         drop(batch);
-        let journal = stored.path.join("journal");
-        let mut bytes = fs::read(&journal).unwrap();
+        let journal_path = stored.path.join("journal");
+        let mut bytes = fs::read(&journal_path).unwrap();
         bytes[50] ^= 1;
-        fs::write(&journal, &bytes).unwrap();
-        let refused = store.open(&stored, &refuse).unwrap_err();
-        assert_eq!(refused.kind, ErrorKind::Here);
-        assert!(refused.problem.contains("journal: the file is corrupt at byte 16"), "it names the place");
-        assert_eq!(fs::read(&journal).unwrap(), bytes);
+        fs::write(&journal_path, &bytes).unwrap();
+        let error = store.open(&stored, &reject_legacy).unwrap_err();
+        assert_eq!(error.kind, ErrorKind::Local);
+        assert!(error.problem.contains("journal: the file is corrupt at byte 16"), "the error must give the offset");
+        assert_eq!(fs::read(&journal_path).unwrap(), bytes);
     }
 
-    /// Opens a batch again whose result isn't what was kept. Returns whether the batch goes on without it.
-    fn goes_on_without(process: Option<ProcessEnd>) -> bool {
-        let folder = tempfile::tempdir().unwrap();
-        let store = Store::at(folder.path());
-        let batch = any_batch(folder.path());
-        begin(&batch, 1);
+    /// Reopens a batch that has a corrupt result. Returns `true` if the result is discarded so that its task runs
+    /// again, and `false` if opening fails.
+    fn reruns_task_with_corrupt_result(process: Option<ProcessExit>) -> bool {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let store = BatchStore::new(temp_dir.path());
+        let batch = create_test_batch(temp_dir.path());
+        start_epoch(&batch, 1);
         let task = TaskId { job: JobId(0), index: 3 };
-        let end = TaskEnd {
+        let outcome = TaskOutcome {
             task,
-            state: Lifecycle::Completed,
+            state: TaskLifecycle::Completed,
             attempt: Some(AttemptId { epoch: Epoch(1), number: 1 }),
-            attempts: 1,
+            attempt_count: 1,
             host: None,
             has_result: true,
             process,
             reason: None,
         };
         let summary = Some(ResultSummary { bytes: 5, crc: 1, compute_us: 1 });
-        let ended = Entry::Manager { record: Record::Ended { end, summary }, at_ms: 0 };
-        for entry in [ended, Entry::Taken { task, values: Vec::new() }] {
+        let finished_entry =
+            JournalEntry::Manager { record: ManagerRecord::TaskFinished { outcome, summary }, at_ms: 0 };
+        for entry in [finished_entry, JournalEntry::ValuesRead { task, values: Vec::new() }] {
             batch.journal().write([entry], None);
             batch.journal().sync().unwrap();
         }
-        let result = batch.spool().path(task);
-        fs::write(&result, "").unwrap();
-        let stored = store.named(batch.id().as_str()).unwrap();
+        let result_path = batch.spool().path(task);
+        fs::write(&result_path, "").unwrap();
+        let stored = store.resolve(batch.id().as_str()).unwrap();
         drop(batch);
-        match store.open(&stored, &refuse) {
+        match store.open(&stored, &reject_legacy) {
             Ok(opened) => {
-                assert!(opened.past.results().is_empty() && !result.exists());
+                assert!(opened.recovered.required_results().is_empty() && !result_path.exists());
                 true
             }
-            Err(refused) => {
-                assert!(refused.problem.contains("the stored result is corrupt or was modified"));
+            Err(error) => {
+                assert!(error.problem.contains("the stored result is corrupt or was modified"));
                 false
             }
         }
     }
 
     #[test]
-    fn what_a_computation_made_is_made_again_if_it_is_gone_and_nothing_else() {
-        assert!(goes_on_without(None));
-        assert!(!goes_on_without(Some(ProcessEnd::default())));
+    fn corrupt_result_is_recomputed_only_for_kernel_tasks() {
+        assert!(reruns_task_with_corrupt_result(None));
+        assert!(!reruns_task_with_corrupt_result(Some(ProcessExit::default())));
     }
 }

@@ -2,21 +2,21 @@
 
 use titan_fuzz::{arbitrary, check, mutate, with_memory_limit};
 
-use super::specification::Specification;
+use super::specification::BatchSpecification;
 
-/// Memory that may be reserved for a list that a damaged specification claims to be long.
-const BOUND_BYTES: usize = 4 << 20;
+/// Allowance for the memory that the decoder may preallocate because of a corrupt list length.
+const BASE_MEMORY_LIMIT_BYTES: usize = 4 << 20;
 
 #[test]
-fn specifications() {
+fn corrupt_specification_is_never_misread() {
     check!(|| {
         let (secret, batch) = arbitrary::value();
-        let written = Specification { secret, batch, ..Specification::default() };
-        let mut bytes = written.encode().unwrap();
+        let original = BatchSpecification { secret, batch, ..BatchSpecification::default() };
+        let mut bytes = original.encode().unwrap();
         mutate::bytes(&mut bytes);
-        with_memory_limit(BOUND_BYTES + 64 * bytes.len(), || {
-            if let Some(read) = Specification::of_bytes(&bytes) {
-                assert_eq!(read, written);
+        with_memory_limit(BASE_MEMORY_LIMIT_BYTES + 64 * bytes.len(), || {
+            if let Some(decoded) = BatchSpecification::from_bytes(&bytes) {
+                assert_eq!(decoded, original);
             }
         });
     });

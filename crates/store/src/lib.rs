@@ -1,45 +1,52 @@
-//! The local store of batches. Each batch has a directory from which it can be resumed.
+//! The local batch store. Each batch has a directory from which it can be resumed.
 //!
-//! # Layout
-//! - this file: the directory of all batches, and the lookup of a batch.
-//! - [`dir`]: one batch's directory; [`lock`]: its lock; `temporaries`: its temporary files elsewhere.
-//! - [`specification`]: what was submitted; [`journal`]: what has happened since.
-//! - [`spool`]: results that await their sink, and retained task output; [`steady`]: files with incremental writeback.
-//! - [`cursors`]: how far output has been printed.
-//! - [`logs`]: service logs.
-//! - [`checkpoints`]: the latest checkpoint of each task; [`leftovers`]: files that hosts keep.
-//! - [`owner`]: who runs a batch; [`mailbox`]: requests to a local owner; [`detached`]: the hosts that own a batch.
-//! - [`live`]: progress of a running batch; [`ended`]: the marker of a finished one; [`view`]: the status of either.
+//! # Modules
+//! - This file: the directory that holds all batches, and batch lookup.
+//! - [`dir`]: one batch's directory; [`lock`]: its locks; [`temp_files`]: its temporary files in other locations.
+//! - [`specification`]: the batch as submitted; [`journal`]: the log of its execution.
+//! - [`spool`]: results that await their sink, and retained task output.
+//! - [`cursors`]: how much of each result has been printed.
+//! - [`service_logs`]: the output of service replicas.
+//! - [`checkpoints`]: the latest checkpoint of each task.
+//! - [`retained_files`]: task files that are still on the hosts.
+//! - [`owner`]: who runs a batch; [`detached`]: the hosts that run a detached batch.
+//! - [`request`]: requests to a batch's owner; [`mailbox`]: their delivery to a local owner.
+//! - [`shutdown`]: reasons to stop a batch early.
+//! - [`progress`]: a running batch's progress; [`end_marker`]: a finished batch's outcome; [`view`]: the status of either.
 //! - [`traffic`]: bytes exchanged with each host.
-//! - [`disk`]: syncs files that must survive a power failure.
-//! - [`intake`]: the saved input of a pipe; [`values`]: reads a job's values from it and from lists.
+//! - [`disk`]: syncs files that must survive a power failure; [`incremental_sync`]: files with incremental writeback.
+//! - [`saved_pipe`]: piped input, saved to disk; [`values`]: reads a job's values from its sources.
 //! - [`versions`]: file versions that are no longer in the project; [`hash`]: content hashes.
-//! - [`request`]: requests to the owner of a batch; [`ending`]: reasons to stop a batch early.
 //! - [`system`]: threads, log files and clocks, which the simulation replaces.
 //! - `prune`: removes old batches.
 //!
-//! # One owner
-//! A running batch has one active manager: in the process that holds the lock of the batch directory, or on the Raft leader. A local
-//! owner receives requests as files, because a socket would not work between login nodes that share the directory.
+//! # Ownership
+//! A running batch has one active manager, either in the process that holds the batch directory's lock or on the Raft
+//! leader. A local owner receives requests as files, because a socket would not work between login nodes that share the
+//! directory.
 //!
 //! # The log
-//! `Log` has three implementations, chosen when the batch is opened: none (for `titan explore`, where a sync takes longer than a tile),
-//! a local write-ahead log, and a replicated log. Appending never waits; it returns a position to wait for.
+//! `BatchLog` has three implementations, chosen when the batch is opened: a no-op log (for `titan explore`, where a sync
+//! takes longer than rendering a tile), a local write-ahead log, and a replicated log. Appending never blocks; it returns
+//! a position to wait for.
 //!
 //! - A busy log, local or replicated, delays each sync by 10 ms to cover more entries.
-//! - Results are synced before their entries. `titan run` skips that sync for tasks under a second, which can be recomputed.
-//! - Locally, a start needs no sync: the epoch is synced first, so the next manager recognizes unknown attempts as old. With Raft, an
-//!   attempt starts only after its entry is committed.
-//! - The spool keeps output files until their move is logged, so a crash cannot mix two attempts.
-//! - A job is closed only when all its values are read, so a truncated list is never COMPLETED.
+//! - A result is synced before the entry that refers to it. `titan run` skips that sync for tasks that took less than a
+//!   second, because they can be recomputed.
+//! - With a local log, an attempt can start before its entry is synced. The epoch is synced first, so the next manager
+//!   recognizes an unknown attempt as stale. With Raft, an attempt starts only after its entry is committed.
+//! - Output files stay in the spool until their move into place is logged, so a crash cannot mix the files of two attempts.
+//! - A job is closed only after all its values have been read, so a job with truncated input never counts as completed.
 //!
 //! # Formats
-//! A batch is stored as JSON, not as arguments, so options can change; new fields have defaults. Tasks are regenerated from it and
-//! checked against a hash in the log. [`specification`] migrates format 2, and the command line converts format 1. Format 4 only adds
-//! kinds of entries. A leader leaves them out for a batch of format 3, whose other replicas may not know them.
+//! A batch is stored as JSON instead of as command-line arguments, so that options can change between releases. New
+//! fields have defaults. On resume, tasks are regenerated from the JSON and checked against a hash in the log.
+//!
+//! The CLI converts format 1, and [`specification`] migrates format 2. Format 4 only adds kinds of log entries. A leader
+//! omits those entries for a format 3 batch, because the other replicas may not understand them.
 
 #![forbid(unsafe_code)]
-#![expect(missing_docs, reason = "an internal crate: names that explain themselves have no comment")]
+#![expect(missing_docs, reason = "internal crate: self-explanatory items are not documented")]
 #![expect(
     rustdoc::private_intra_doc_links,
     reason = "module overviews link to private files, which keeps the links checked"
@@ -50,26 +57,26 @@ pub mod cursors;
 pub mod detached;
 pub mod dir;
 pub mod disk;
-pub mod ended;
-pub mod ending;
+pub mod end_marker;
 #[cfg(test)]
 mod fuzz;
 pub mod hash;
-pub mod intake;
+pub mod incremental_sync;
 pub mod journal;
-pub mod leftovers;
-pub mod live;
 pub mod lock;
-pub mod logs;
 pub mod mailbox;
 pub mod owner;
+pub mod progress;
 pub(crate) mod prune;
 pub mod request;
+pub mod retained_files;
+pub mod saved_pipe;
+pub mod service_logs;
+pub mod shutdown;
 pub mod specification;
 pub mod spool;
-pub mod steady;
 pub mod system;
-pub mod temporaries;
+pub mod temp_files;
 pub mod traffic;
 pub mod values;
 pub mod versions;
@@ -85,129 +92,138 @@ use std::time::SystemTime;
 
 use titan_config::Error;
 use titan_config::cluster::StateOptions;
-use titan_config::paths::named;
-use titan_config::pattern::shell;
-use titan_config::suggest::nearest;
+use titan_config::paths::error_with_path;
+use titan_config::suggest::closest_match;
+use titan_config::templates::shell;
 use titan_config::text::printable;
 use titan_proto::id::BatchId;
-use titan_spec::batch::FileMark;
+use titan_spec::batch::BatchFileInfo;
 
-use crate::system::{Os, System};
-use detached::Detached;
-use dir::{BatchDir, Opened, check_ours};
-use lock::open_lock;
-use owner::Owner;
-use specification::{Convert, Heading, Specification};
+use crate::system::{RealSystem, System};
+use detached::DetachRecord;
+use dir::{BatchDir, OpenedBatch, check_owned_dir};
+use lock::open_lock_file;
+use owner::BatchOwner;
+use specification::{BatchHeader, BatchSpecification, LegacyConverter};
 
 /// Lock file held while batches are created or pruned, so that a new batch is not pruned before it is locked.
-const STORE_LOCK: &str = ".lock";
+const STORE_LOCK_FILE: &str = ".lock";
 
-/// The folder of all batches.
+/// The directory that holds all batches.
 #[derive(Debug, Clone)]
-pub struct Store {
-    folder: PathBuf,
+pub struct BatchStore {
+    dir: PathBuf,
     system: Arc<dyn System>,
 }
 
-/// One batch of the folder.
+/// A batch in the store. Unlike [`BatchDir`], this does not hold the batch's lock.
 #[derive(Debug, Clone)]
-pub struct Stored {
+pub struct StoredBatch {
     pub id: BatchId,
     pub path: PathBuf,
-    /// Time at which the batch was begun. It sorts batches, and means nothing else.
-    pub began: SystemTime,
-    /// Short description of the batch, if it can be read.
-    pub heading: Option<Heading>,
+    /// When the batch was created. Only used for sorting.
+    pub created_at: SystemTime,
+    /// A short description of the batch, or `None` if it is unreadable.
+    pub header: Option<BatchHeader>,
 }
 
-impl Store {
-    /// Returns the folder that was chosen, or the user's own.
-    pub fn find(chosen: Option<&Path>) -> Result<Self, Error> {
-        if let Some(folder) = chosen {
-            let absolute = std::path::absolute(folder);
-            let problem = |error| Error::usage(format!("--batch-dir {}: {error}", folder.display()));
-            return absolute.map(|folder| Self::at(&folder)).map_err(problem);
+impl BatchStore {
+    /// Returns the store in `custom_dir` if given, or else the user's default store.
+    pub fn locate(custom_dir: Option<&Path>) -> Result<Self, Error> {
+        if let Some(dir) = custom_dir {
+            let absolute_dir = std::path::absolute(dir);
+            let to_error = |error| Error::usage(format!("--batch-dir {}: {error}", dir.display()));
+            return absolute_dir.map(|dir| Self::new(&dir)).map_err(to_error);
         }
-        let state = titan_platform::directories::state().ok_or_else(|| {
+        let state_dir = titan_platform::directories::state().ok_or_else(|| {
             let hint = "set HOME or XDG_STATE_HOME to a directory that you own";
             Error::local("cannot determine the state directory").with_hint(hint)
         })?;
-        Ok(Self::at(&state.join("titan").join("batches")))
+        Ok(Self::new(&state_dir.join("titan").join("batches")))
     }
 
-    /// Does what [`Store::find`] does, but a folder that was chosen has to be there.
-    pub fn existing(chosen: Option<&Path>) -> Result<Self, Error> {
-        if let Some(folder) = chosen.filter(|folder| !folder.is_dir()) {
-            let problem = format!("--batch-dir {}: no such directory", folder.display());
-            return Err(Error::usage(problem));
+    /// Like [`BatchStore::locate`], but fails if `custom_dir` does not exist.
+    pub fn locate_existing(custom_dir: Option<&Path>) -> Result<Self, Error> {
+        if let Some(dir) = custom_dir.filter(|dir| !dir.is_dir()) {
+            let message = format!("--batch-dir {}: no such directory", dir.display());
+            return Err(Error::usage(message));
         }
-        Self::find(chosen)
+        Self::locate(custom_dir)
     }
 
-    pub fn at(folder: &Path) -> Self {
-        Self { folder: folder.to_owned(), system: Arc::new(Os) }
+    pub fn new(dir: &Path) -> Self {
+        Self { dir: dir.to_owned(), system: Arc::new(RealSystem) }
     }
 
-    /// Replaces the operating system for all batches that this store opens.
+    /// Replaces the [`System`] implementation for all batches that this store opens.
     #[must_use]
     pub fn with_system(self, system: Arc<dyn System>) -> Self {
         Self { system, ..self }
     }
 
-    /// Makes a new batch. Removes batches that are too old, and what killed titans have left elsewhere.
-    pub fn create(&self, specification: &Specification, options: StateOptions) -> Result<BatchDir, Error> {
-        self.create_with(options, || BatchDir::create(&self.system, &self.folder, specification))
+    /// Creates a new batch. Also prunes expired batches and the temporary files of killed processes.
+    pub fn create(&self, specification: &BatchSpecification, options: StateOptions) -> Result<BatchDir, Error> {
+        self.create_with(options, || BatchDir::create(&self.system, &self.dir, specification))
     }
 
-    /// Creates the directory of a batch that ends with this process: it has no log, and nobody can find or resume it.
+    /// Creates the directory for a batch that lasts only as long as this process. The batch has no log, and cannot be
+    /// listed or resumed.
     pub fn create_ephemeral(&self, secret: u64, options: StateOptions) -> Result<BatchDir, Error> {
-        self.create_with(options, || BatchDir::create_ephemeral(&self.system, &self.folder, secret))
+        self.create_with(options, || BatchDir::create_ephemeral(&self.system, &self.dir, secret))
     }
 
     fn create_with(
         &self,
         options: StateOptions,
-        make: impl FnOnce() -> io::Result<BatchDir>,
+        create_batch_dir: impl FnOnce() -> io::Result<BatchDir>,
     ) -> Result<BatchDir, Error> {
         let create = || {
-            make_folders(&self.folder).map_err(|error| named(&self.folder, &error))?;
-            let store_lock = open_lock(&self.folder.join(STORE_LOCK))?;
+            create_private_dir_all(&self.dir).map_err(|error| error_with_path(&self.dir, &error))?;
+            let store_lock = open_lock_file(&self.dir.join(STORE_LOCK_FILE))?;
             store_lock.lock()?;
-            prune::sweep(self, options);
-            make()
+            prune::prune_batches(self, options);
+            create_batch_dir()
         };
         create().map_err(|error| {
-            let remedy = match error.kind() {
+            let hint_prefix = match error.kind() {
                 io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => "free up disk space, set",
                 _ => "set",
             };
-            let hint = format!("{remedy} XDG_STATE_HOME to a directory that you own, or pass --batch-dir DIR");
+            let hint = format!("{hint_prefix} XDG_STATE_HOME to a directory that you own, or pass --batch-dir DIR");
             Error::local(format!("cannot create the batch directory: {error}")).with_hint(hint)
         })
     }
 
-    /// Makes the directory of a batch that another machine has begun, with its id. `journal` is what that machine had of the journal.
-    pub fn adopt(&self, id: &BatchId, specification: &Specification, journal: &[u8]) -> Result<Stored, Error> {
-        let path = self.folder.join(id.as_str());
-        let make = || {
-            make_folders(&path.join(spool::SPOOL))?;
+    /// Creates the directory for a batch that was started on another machine, keeping its ID. `journal` is that
+    /// machine's copy of the journal.
+    pub fn adopt(
+        &self,
+        id: &BatchId,
+        specification: &BatchSpecification,
+        journal: &[u8],
+    ) -> Result<StoredBatch, Error> {
+        let path = self.dir.join(id.as_str());
+        let write_files = || {
+            create_private_dir_all(&path.join(spool::SPOOL_DIR))?;
             specification.write(&path)?;
-            write_file(&path.join(journal::FILE), journal)
+            write_private_file(&path.join(journal::JOURNAL_FILE), journal)
         };
-        make().map_err(|error| named(&path, &error))?;
-        self.named(id.as_str())
+        write_files().map_err(|error| error_with_path(&path, &error))?;
+        self.resolve(id.as_str())
     }
 
-    /// Opens a batch to resume it. `convert` does that for what an earlier titan has written. Fails if somebody else
-    /// works on the batch, or it can't be read.
-    pub fn open(&self, batch: &Stored, convert: Convert<'_>) -> Result<Opened, Error> {
-        let opened = self.open_shared(batch, convert)?;
-        // Checked under the lock: a handover takes its own lock first and then looks at this one.
-        match lock::handover(&batch.path) {
+    /// Opens a batch to resume it. `convert` upgrades a specification from an older release.
+    ///
+    /// Fails if the batch is unreadable, detached or in use by another process.
+    pub fn open(&self, batch: &StoredBatch, convert: LegacyConverter<'_>) -> Result<OpenedBatch, Error> {
+        let opened = self.open_for_transfer(batch, convert)?;
+        // Check while holding the batch lock. A handover takes its own lock first and then checks the batch lock, so at
+        // least one side sees the other.
+        match lock::handover_holder(&batch.path) {
             Some(holder) => Err(Error::usage(format!("batch {} is being detached by {holder}", batch.id))),
-            None if Detached::of(&batch.path).is_some() => {
-                let problem = format!("cannot resume batch {}: it is detached and managed by its hosts", batch.id);
-                Err(Error::usage(problem)
+            None if DetachRecord::read(&batch.path).is_some() => {
+                let message = format!("cannot resume batch {}: it is detached and managed by its hosts", batch.id);
+                Err(Error::usage(message)
                     .with_hint(format!("attach to download its results: {}", batch.command("attach"))))
             }
             None => Ok(opened),
@@ -215,162 +231,164 @@ impl Store {
     }
 
     /// Opens a batch without becoming its manager: to hand it over, or to download its results.
-    pub fn open_shared(&self, batch: &Stored, convert: Convert<'_>) -> Result<Opened, Error> {
+    pub fn open_for_transfer(&self, batch: &StoredBatch, convert: LegacyConverter<'_>) -> Result<OpenedBatch, Error> {
         BatchDir::open(&self.system, &batch.id, &batch.path, convert)
     }
 
-    /// Returns all batches, the newest first.
-    pub fn list(&self) -> Vec<Stored> {
-        let mut batches: Vec<Stored> = self.entries().filter_map(|(id, path)| Stored::read(id, path)).collect();
-        titan_collections::sort_by(&mut batches, |one, other| {
-            other.began.cmp(&one.began).then_with(|| one.id.cmp(&other.id))
-        });
+    /// Returns all batches, newest first.
+    pub fn list(&self) -> Vec<StoredBatch> {
+        let mut batches: Vec<StoredBatch> =
+            self.batch_dirs().filter_map(|(id, path)| StoredBatch::read(id, path)).collect();
+        titan_collections::sort_by(&mut batches, |a, b| b.created_at.cmp(&a.created_at).then_with(|| a.id.cmp(&b.id)));
         batches
     }
 
-    /// Returns what looks like a batch's directory and belongs to this user. Others may write in the folder, and a
-    /// directory of theirs could name any file of ours to be removed.
-    fn entries(&self) -> impl Iterator<Item = (BatchId, PathBuf)> {
-        let entries = fs::read_dir(&self.folder).into_iter().flatten().flatten();
-        let named = entries.filter_map(|entry| Some((BatchId::parse(entry.file_name().to_str()?)?, entry.path())));
-        named.filter(|(_, path)| check_ours(path).is_ok())
+    /// Returns the batch directories that the current user owns. Other users may have write access to the store, and a
+    /// planted directory could list any of this user's files for cleanup.
+    fn batch_dirs(&self) -> impl Iterator<Item = (BatchId, PathBuf)> {
+        let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
+        let batch_dirs = entries.filter_map(|entry| Some((BatchId::parse(entry.file_name().to_str()?)?, entry.path())));
+        batch_dirs.filter(|(_, path)| check_owned_dir(path).is_ok())
     }
 
-    /// Finds the batch that a person means: by its id, by the beginning of one, or by its name.
-    pub fn named(&self, word: &str) -> Result<Stored, Error> {
-        let all = self.list();
-        if let Some(exact) = all.iter().find(|batch| batch.id.as_str() == word) {
+    /// Finds a batch by its ID, its name or a unique ID prefix.
+    pub fn resolve(&self, query: &str) -> Result<StoredBatch, Error> {
+        let batches = self.list();
+        if let Some(exact) = batches.iter().find(|batch| batch.id.as_str() == query) {
             return Ok(exact.clone());
         }
-        let alike: Vec<&Stored> = all.iter().filter(|batch| batch.id.as_str().starts_with(word)).collect();
-        let has_name = |batch: &&Stored| batch.heading.as_ref().is_some_and(|heading| heading.name == word);
-        let named = || all.iter().filter(has_name);
-        // What runs is meant rather than what was begun later and has ended.
-        let of_name = || named().find(|batch| batch.is_under_way()).or_else(|| named().next());
-        match (&alike[..], of_name()) {
-            (_, Some(newest)) => Ok(newest.clone()),
-            ([only], None) if !word.is_empty() => Ok((*only).clone()),
-            ([_, _, ..], None) if !word.is_empty() => {
-                let ids: Vec<&str> = alike.iter().map(|batch| batch.id.as_str()).collect();
-                let problem = format!("'{}' matches more than one batch: {}", printable(word), ids.join(", "));
-                Err(Error::usage(problem).with_hint("specify the full batch ID"))
+        let prefix_matches: Vec<&StoredBatch> =
+            batches.iter().filter(|batch| batch.id.as_str().starts_with(query)).collect();
+        let has_name = |batch: &&StoredBatch| batch.header.as_ref().is_some_and(|header| header.name == query);
+        let name_matches = || batches.iter().filter(has_name);
+        // Prefer a running batch to a newer one that has finished.
+        let best_name_match = || name_matches().find(|batch| batch.is_running()).or_else(|| name_matches().next());
+        match (&prefix_matches[..], best_name_match()) {
+            (_, Some(batch)) => Ok(batch.clone()),
+            ([only], None) if !query.is_empty() => Ok((*only).clone()),
+            ([_, _, ..], None) if !query.is_empty() => {
+                let ids: Vec<&str> = prefix_matches.iter().map(|batch| batch.id.as_str()).collect();
+                let message = format!("'{}' matches more than one batch: {}", printable(query), ids.join(", "));
+                Err(Error::usage(message).with_hint("specify the full batch ID"))
             }
             _ => {
-                let names = all.iter().flat_map(|batch| {
-                    let name = batch.heading.as_ref().map(|heading| heading.name.as_str());
+                let names = batches.iter().flat_map(|batch| {
+                    let name = batch.header.as_ref().map(|header| header.name.as_str());
                     [Some(batch.id.as_str()), name].into_iter().flatten()
                 });
-                let hint = match nearest(word, names) {
-                    Some(near) => format!("did you mean '{near}'? to list all batches, run: titan batches"),
+                let hint = match closest_match(query, names) {
+                    Some(suggestion) => format!("did you mean '{suggestion}'? to list all batches, run: titan batches"),
                     None => "to list all batches, run: titan batches".to_owned(),
                 };
-                Err(Error::usage(format!("batch '{}' not found", printable(word))).with_hint(hint))
+                Err(Error::usage(format!("batch '{}' not found", printable(query))).with_hint(hint))
             }
         }
     }
 }
 
-impl Stored {
+impl StoredBatch {
     fn read(id: BatchId, path: PathBuf) -> Option<Self> {
-        let (began, heading) = Heading::read(&path)?;
-        Some(Self { id, path, began, heading })
+        let (created_at, header) = BatchHeader::read(&path)?;
+        Some(Self { id, path, created_at, header })
     }
 
-    /// Returns true if the batch is running, locally or on its hosts.
-    pub fn is_under_way(&self) -> bool {
-        match Owner::of(&self.path) {
-            Owner::Process(_) | Owner::Handover(_) => true,
-            Owner::Hosts(_) => Detached::cached_status(&self.path).is_none_or(|status| status.end.is_none()),
-            Owner::Nobody => false,
+    /// Returns `true` if the batch is running, either locally or detached.
+    pub fn is_running(&self) -> bool {
+        match BatchOwner::detect(&self.path) {
+            BatchOwner::Process(_) | BatchOwner::Handover(_) => true,
+            BatchOwner::Hosts(_) => DetachRecord::cached_status(&self.path).is_none_or(|status| status.end.is_none()),
+            BatchOwner::Unowned => false,
         }
     }
 
-    /// Reads what the batch is, whether or not a titan works on it.
-    pub fn specification(&self, convert: Convert<'_>) -> Result<Specification, Error> {
-        Specification::read(&self.path, convert)
+    /// Reads the batch's specification, without taking its lock.
+    pub fn specification(&self, convert: LegacyConverter<'_>) -> Result<BatchSpecification, Error> {
+        BatchSpecification::read(&self.path, convert)
     }
 
-    /// Reads the specification, with the hosts that the local journal says were added since.
-    pub fn current_specification(&self, convert: Convert<'_>) -> Result<Specification, Error> {
+    /// Reads the specification, and includes the hosts that were added later according to the local journal.
+    pub fn current_specification(&self, convert: LegacyConverter<'_>) -> Result<BatchSpecification, Error> {
         let mut specification = self.specification(convert)?;
-        let mut added = Vec::new();
-        if let Ok(bytes) = fs::read(self.path.join(journal::FILE)) {
-            // Whoever needs the rest of the journal reports any damage.
+        let mut added_hosts = Vec::new();
+        if let Ok(bytes) = fs::read(self.path.join(journal::JOURNAL_FILE)) {
+            // Ignore corruption here. It is reported by the callers that need the whole journal.
             let _ = titan_manager::journal::read(&bytes, |entry, _| {
-                if let titan_manager::journal::Entry::HostAdded(host) = entry {
-                    added.push(host);
+                if let titan_manager::journal::JournalEntry::HostAdded(host) = entry {
+                    added_hosts.push(host);
                 }
             });
         }
-        specification.batch.add_hosts(&added);
+        specification.batch.add_hosts(&added_hosts);
         Ok(specification)
     }
 
-    /// Returns true if the batch was cancelled before all of its results were printed. A resume prints them, and runs nothing.
+    /// Returns `true` if the batch was cancelled before all of its results were printed. Resuming it prints them
+    /// without running any task.
     pub fn has_unprinted_results(&self) -> bool {
-        self.path.join(dir::UNPRINTED).exists()
+        self.path.join(dir::UNPRINTED_MARKER).exists()
     }
 
-    /// Returns the command that resumes the batch, with these options.
-    pub fn way_on(&self, options: &str) -> String {
+    /// Returns the command line that resumes the batch. `options` must be empty or start with a space.
+    pub fn resume_command(&self, options: &str) -> String {
         self.command(&format!("resume{options}"))
     }
 
-    /// Returns a titan command about the batch, from the command's first words.
-    pub fn command(&self, words: &str) -> String {
-        let folder = self.path.parent().unwrap_or(&self.path);
-        let is_default = Store::find(None).is_ok_and(|store| store.folder == folder);
-        let chosen = match is_default {
+    /// Returns the command line that runs `subcommand` on this batch, including `--batch-dir` if needed.
+    pub fn command(&self, subcommand: &str) -> String {
+        let dir = self.path.parent().unwrap_or(&self.path);
+        let is_default = BatchStore::locate(None).is_ok_and(|store| store.dir == dir);
+        let batch_dir_option = match is_default {
             true => String::new(),
             false => {
-                let folder = shell::for_paste(&[folder.as_os_str().as_bytes().to_vec()]);
-                format!(" --batch-dir {}", String::from_utf8_lossy(&folder))
+                let dir = shell::join_quoted(&[dir.as_os_str().as_bytes().to_vec()]);
+                format!(" --batch-dir {}", String::from_utf8_lossy(&dir))
             }
         };
-        format!("titan {words}{chosen} {}", self.id)
+        format!("titan {subcommand}{batch_dir_option} {}", self.id)
     }
 
-    /// Returns the file that the batch was made of, if it was made of one. `convert` does that for a batch of an earlier titan.
-    pub fn file(&self, convert: impl Fn(&[u8]) -> Option<FileMark>) -> Option<FileMark> {
-        specification::file_of(&self.path, convert)
+    /// Returns the batch file that the batch was created from, if any. `convert` extracts it from a legacy
+    /// specification.
+    pub fn batch_file_info(&self, convert: impl Fn(&[u8]) -> Option<BatchFileInfo>) -> Option<BatchFileInfo> {
+        specification::read_batch_file_info(&self.path, convert)
     }
 }
 
-/// Makes folders that nobody else can enter.
-pub fn make_folders(path: &Path) -> io::Result<()> {
+/// Recursively creates a directory that only the current user can access.
+pub fn create_private_dir_all(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
-/// Makes a file that nobody else can read, or empties it.
-pub fn make_file(path: &Path) -> io::Result<File> {
+/// Creates or truncates a file that only the current user can access.
+pub fn create_private_file(path: &Path) -> io::Result<File> {
     OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)
 }
 
-/// Writes a file that nobody else can read.
-pub fn write_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    make_file(path)?.write_all(bytes)
+/// Writes a file that only the current user can access.
+pub fn write_private_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    create_private_file(path)?.write_all(bytes)
 }
 
-/// Replaces a file atomically, even if several processes do so at once. It is not synced.
+/// Atomically replaces a file, even if several processes do so concurrently. The file is not synced.
 pub fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let temporary = path.with_added_extension(format!("{}.new", std::process::id()));
-    let replaced = write_file(&temporary, bytes).and_then(|()| fs::rename(&temporary, path));
-    replaced.inspect_err(|_| drop(fs::remove_file(&temporary)))
+    let temp_path = path.with_added_extension(format!("{}.new", std::process::id()));
+    let result = write_private_file(&temp_path, bytes).and_then(|()| fs::rename(&temp_path, path));
+    result.inspect_err(|_| drop(fs::remove_file(&temp_path)))
 }
 
 fn read_json<T: serde::de::DeserializeOwned>(path: &Path) -> Option<T> {
     serde_json::from_slice(&fs::read(path).ok()?).ok()
 }
 
-/// Makes a batch in that folder of batches, for tests.
+/// Creates a default batch in the store at `store_dir`.
 #[cfg(test)]
-pub(crate) fn any_batch(batches: &Path) -> BatchDir {
-    Store::at(batches).create(&Specification::default(), StateOptions::default()).unwrap()
+pub(crate) fn create_test_batch(store_dir: &Path) -> BatchDir {
+    BatchStore::new(store_dir).create(&BatchSpecification::default(), StateOptions::default()).unwrap()
 }
 
-/// Returns the wall-clock time in Unix milliseconds. It may jump, so no lease depends on it.
+/// Returns the wall-clock time in Unix milliseconds. The clock can jump, so leases must not depend on it.
 pub fn now_ms() -> u64 {
-    #[expect(clippy::disallowed_methods, reason = "for display, and for the time between two managers")]
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+    #[expect(clippy::disallowed_methods, reason = "used for display, and to measure time across manager restarts")]
+    let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }

@@ -1,4 +1,4 @@
-//! The lock file of a batch. The process that runs the batch holds it and writes its identity into it.
+//! The lock files of a batch. The process that holds a lock writes its PID and host name into the file.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -7,30 +7,30 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use titan_config::paths::named;
+use titan_config::paths::error_with_path;
 
-/// Name of the lock file in a batch's directory.
-const LOCK: &str = "lock";
-/// Name of the file that `titan detach` locks while it takes a batch over.
-const HANDOVER: &str = "handover";
+/// The file that is locked by the process that has the batch open.
+const LOCK_FILE: &str = "lock";
+/// The file that `titan detach` locks during a handover.
+const HANDOVER_LOCK_FILE: &str = "handover";
 
-/// Maximum wait for a lock that no named process holds, and the interval between attempts.
+/// How long to wait for a lock whose holder cannot be identified.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
-pub(super) fn open_lock(path: &Path) -> io::Result<File> {
-    let opened = OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(path);
-    opened.map_err(|error| named(path, &error))
+pub(super) fn open_lock_file(path: &Path) -> io::Result<File> {
+    let result = OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(path);
+    result.map_err(|error| error_with_path(path, &error))
 }
 
-/// The titan that holds a batch.
+/// The process that holds a lock. The PID is 0 if the process could not be identified.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Holder {
+pub struct LockHolder {
     pub pid: u32,
     pub host: String,
 }
 
-impl std::fmt::Display for Holder {
+impl std::fmt::Display for LockHolder {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.pid {
             0 => f.write_str("another titan process"),
@@ -39,25 +39,28 @@ impl std::fmt::Display for Holder {
     }
 }
 
-/// An exclusive lock on a file, which names this process until the lock is dropped.
+/// An exclusive file lock. The file identifies this process until the lock is dropped.
 #[derive(Debug)]
-pub(super) struct Lock(File);
+pub(super) struct ExclusiveLock(File);
 
-impl Lock {
-    /// Takes the lock, or returns who holds it. Calls `wait` while readers hold it, or a new holder has not written its name yet.
-    fn acquire(path: &Path, mut wait: impl FnMut()) -> io::Result<Result<Self, Holder>> {
-        let mut file = open_lock(path)?;
+impl ExclusiveLock {
+    /// Acquires the lock, or returns its current holder.
+    ///
+    /// Calls `wait` between attempts while readers hold a shared lock, or while a new holder has not written its
+    /// identity yet.
+    fn acquire(path: &Path, mut wait: impl FnMut()) -> io::Result<Result<Self, LockHolder>> {
+        let mut file = open_lock_file(path)?;
         let deadline = Instant::now() + ACQUIRE_TIMEOUT;
         loop {
             match file.try_lock() {
                 Ok(()) => break,
-                // The name in the file does not prove that there is a holder: a killed process leaves it behind.
-                Err(fs::TryLockError::WouldBlock) => match holder_of(path) {
+                // Probe the lock instead of trusting the file's contents, which a killed process leaves behind.
+                Err(fs::TryLockError::WouldBlock) => match current_holder(path) {
                     Some(holder) if holder.pid > 0 => return Ok(Err(holder)),
-                    _ if Instant::now() >= deadline => return Ok(Err(Holder { pid: 0, host: String::new() })),
+                    _ if Instant::now() >= deadline => return Ok(Err(LockHolder { pid: 0, host: String::new() })),
                     _ => wait(),
                 },
-                Err(fs::TryLockError::Error(error)) => return Err(named(path, &error)),
+                Err(fs::TryLockError::Error(error)) => return Err(error_with_path(path, &error)),
             }
         }
         file.set_len(0)?;
@@ -67,7 +70,7 @@ impl Lock {
     }
 }
 
-impl Drop for Lock {
+impl Drop for ExclusiveLock {
     fn drop(&mut self) {
         let _ = self.0.set_len(0);
         // Closing is not enough: a child process shares the descriptor between fork and exec.
@@ -75,51 +78,54 @@ impl Drop for Lock {
     }
 }
 
-/// Takes the lock of a batch, or returns who holds it.
-pub(super) fn take_lock(batch: &Path) -> io::Result<Result<Lock, Holder>> {
-    Lock::acquire(&batch.join(LOCK), || thread::sleep(RETRY_INTERVAL))
+/// Acquires the lock of a batch directory, or returns its current holder.
+pub(super) fn lock_batch(batch_dir: &Path) -> io::Result<Result<ExclusiveLock, LockHolder>> {
+    ExclusiveLock::acquire(&batch_dir.join(LOCK_FILE), || thread::sleep(RETRY_INTERVAL))
 }
 
-/// The lock of a handover. While it is held, nobody else can resume or detach the batch, and a paused manager stays paused.
+/// The lock that is held during a handover. It prevents other processes from resuming or detaching the batch, and keeps
+/// a paused manager paused.
 #[derive(Debug)]
-pub struct Handover {
+pub struct HandoverLock {
     path: PathBuf,
-    _lock: Lock,
+    _lock: ExclusiveLock,
 }
 
-impl Handover {
+impl HandoverLock {
     /// Starts a handover, or returns the process that is already performing one.
-    pub fn start(batch: &Path) -> io::Result<Result<Self, Holder>> {
-        let path = batch.join(HANDOVER);
-        Ok(Lock::acquire(&path, || thread::sleep(RETRY_INTERVAL))?.map(|lock| Self { path, _lock: lock }))
+    pub fn acquire(batch_dir: &Path) -> io::Result<Result<Self, LockHolder>> {
+        let path = batch_dir.join(HANDOVER_LOCK_FILE);
+        Ok(ExclusiveLock::acquire(&path, || thread::sleep(RETRY_INTERVAL))?.map(|lock| Self { path, _lock: lock }))
     }
 }
 
-impl Drop for Handover {
+impl Drop for HandoverLock {
     fn drop(&mut self) {
         let _ = fs::remove_file(&self.path);
     }
 }
 
-/// Returns the process that has the batch directory open. To learn who runs the batch, use [`super::owner::Owner`].
-pub fn holder(batch: &Path) -> Option<Holder> {
-    holder_of(&batch.join(LOCK))
+/// Returns the process that has the batch directory open. To find out who runs the batch, use
+/// [`super::owner::BatchOwner`].
+pub fn batch_holder(batch_dir: &Path) -> Option<LockHolder> {
+    current_holder(&batch_dir.join(LOCK_FILE))
 }
 
 /// Returns the process that is detaching a batch.
-pub fn handover(batch: &Path) -> Option<Holder> {
-    holder_of(&batch.join(HANDOVER))
+pub fn handover_holder(batch_dir: &Path) -> Option<LockHolder> {
+    current_holder(&batch_dir.join(HANDOVER_LOCK_FILE))
 }
 
-/// Returns true if no process holds the handover lock. An error, which [`handover`] ignores, proves nothing.
-pub fn is_handover_released(batch: &Path) -> bool {
-    match File::open(batch.join(HANDOVER)) {
+/// Returns `true` if it is certain that no process holds the handover lock. Unlike [`handover_holder`], this does not
+/// treat an I/O error as an unlocked file.
+pub fn is_handover_released(batch_dir: &Path) -> bool {
+    match File::open(batch_dir.join(HANDOVER_LOCK_FILE)) {
         Ok(lock) => lock.try_lock_shared().is_ok(),
         Err(error) => error.kind() == io::ErrorKind::NotFound,
     }
 }
 
-fn holder_of(path: &Path) -> Option<Holder> {
+fn current_holder(path: &Path) -> Option<LockHolder> {
     let mut lock = File::open(path).ok()?;
     match lock.try_lock_shared() {
         Err(fs::TryLockError::WouldBlock) => Some(read_holder(&mut lock)),
@@ -127,18 +133,18 @@ fn holder_of(path: &Path) -> Option<Holder> {
     }
 }
 
-fn read_holder(lock: &mut File) -> Holder {
+fn read_holder(lock: &mut File) -> LockHolder {
     let mut text = String::new();
     let _ = lock.take(1_000).read_to_string(&mut text);
     let (pid, host) = text.trim().split_once(' ').unwrap_or(("0", ""));
-    Holder { pid: pid.parse().unwrap_or(0), host: titan_config::text::printable(host) }
+    LockHolder { pid: pid.parse().unwrap_or(0), host: titan_config::text::printable(host) }
 }
 
-/// Takes the lock of a batch whose titan is certainly gone. None: that titan died before it had made the lock. Fails if
-/// the batch's titan lives, or that can't be told.
-pub(super) fn take_over(batch: &Path) -> io::Result<Option<File>> {
+/// Acquires the lock of a batch that no process has open. Returns `None` if the batch's process died before creating
+/// the lock file. Fails if the lock is held or its state cannot be determined.
+pub(super) fn lock_if_abandoned(batch_dir: &Path) -> io::Result<Option<File>> {
     // On NFS a file can be locked exclusively only if it was opened for writing.
-    match File::options().read(true).write(true).open(batch.join(LOCK)) {
+    match File::options().read(true).write(true).open(batch_dir.join(LOCK_FILE)) {
         Ok(lock) => lock.try_lock().map(|()| Some(lock)).map_err(|error| io::Error::other(error.to_string())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
@@ -150,42 +156,45 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reader_is_not_mistaken_for_a_killed_holder() {
-        let batch = tempfile::tempdir().unwrap();
-        let path = batch.path().join(LOCK);
+    fn shared_lock_with_stale_name_is_not_reported_as_holder() {
+        let batch_dir = tempfile::tempdir().unwrap();
+        let path = batch_dir.path().join(LOCK_FILE);
         fs::write(&path, "4242 killed").unwrap();
         let reader = File::open(&path).unwrap();
         reader.lock_shared().unwrap();
-        let _lock = Lock::acquire(&path, || reader.unlock().unwrap()).unwrap().unwrap();
-        assert_eq!(holder(batch.path()).unwrap().pid, std::process::id());
+        let _lock = ExclusiveLock::acquire(&path, || reader.unlock().unwrap()).unwrap().unwrap();
+        assert_eq!(batch_holder(batch_dir.path()).unwrap().pid, std::process::id());
     }
 
     #[test]
-    fn a_holder_that_has_just_taken_the_lock_is_named() {
-        let batch = tempfile::tempdir().unwrap();
-        let path = batch.path().join(LOCK);
-        let winner = open_lock(&path).unwrap();
+    fn acquire_waits_for_new_holder_to_write_its_name() {
+        let batch_dir = tempfile::tempdir().unwrap();
+        let path = batch_dir.path().join(LOCK_FILE);
+        let winner = open_lock_file(&path).unwrap();
         winner.lock().unwrap();
-        let refused = Lock::acquire(&path, || fs::write(&path, "4242 laptop").unwrap()).unwrap();
-        assert_eq!(refused.unwrap_err(), Holder { pid: 4242, host: "laptop".to_owned() });
+        let result = ExclusiveLock::acquire(&path, || fs::write(&path, "4242 laptop").unwrap()).unwrap();
+        assert_eq!(result.unwrap_err(), LockHolder { pid: 4242, host: "laptop".to_owned() });
     }
 
     #[test]
-    fn an_inherited_descriptor_does_not_keep_a_dropped_lock() {
-        let batch = tempfile::tempdir().unwrap();
-        let lock = take_lock(batch.path()).unwrap().unwrap();
+    fn drop_unlocks_despite_inherited_descriptor() {
+        let batch_dir = tempfile::tempdir().unwrap();
+        let lock = lock_batch(batch_dir.path()).unwrap().unwrap();
         let _inherited = lock.0.try_clone().unwrap();
         drop(lock);
-        assert_eq!(holder(batch.path()), None);
+        assert_eq!(batch_holder(batch_dir.path()), None);
     }
 
     #[test]
-    fn a_batch_has_one_handover_at_a_time() {
-        let batch = tempfile::tempdir().unwrap();
-        let handover = Handover::start(batch.path()).unwrap().unwrap();
-        assert_eq!(Handover::start(batch.path()).unwrap().err(), Some(super::handover(batch.path()).unwrap()));
-        assert_eq!(holder(batch.path()), None);
+    fn handover_lock_is_exclusive() {
+        let batch_dir = tempfile::tempdir().unwrap();
+        let handover = HandoverLock::acquire(batch_dir.path()).unwrap().unwrap();
+        assert_eq!(
+            HandoverLock::acquire(batch_dir.path()).unwrap().err(),
+            Some(handover_holder(batch_dir.path()).unwrap())
+        );
+        assert_eq!(batch_holder(batch_dir.path()), None);
         drop(handover);
-        assert_eq!(super::handover(batch.path()), None);
+        assert_eq!(handover_holder(batch_dir.path()), None);
     }
 }

@@ -1,9 +1,11 @@
-//! Carries requests to the process that runs a batch, as files in the batch directory.
+//! Delivers requests to the process that runs a batch, using files in the batch directory.
 //!
-//! Unlike a socket, this also works between machines that share the directory, such as a cluster's login nodes. A client
-//! creates `ID.request`. The server creates `ID.response` and then removes the request. Both appear by a rename.
+//! Unlike a socket, this also works between machines that share the directory, such as a cluster's login nodes. A
+//! client creates `ID.request`. The server creates `ID.response` and then removes the request. Both files are created
+//! atomically by a rename.
 //!
-//! The client locks its request while it waits. A request that is removed or unlocked is withdrawn, even if the client was killed.
+//! The client locks its request file while it waits. A request that is removed or unlocked counts as withdrawn, so
+//! killing the client also withdraws its request.
 
 use std::convert::Infallible;
 use std::fs::{self, File};
@@ -17,73 +19,75 @@ use titan_collections::SortedSet;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::{lock, make_file, make_folders, replace_file};
-use crate::request::{Refusal, Request, Requester, Response};
+use super::{create_private_dir_all, create_private_file, lock, replace_file};
+use crate::request::{BatchRequest, BatchResponse, RequestRejection, RequestSender};
 use crate::system::boxed;
 
-const DIRECTORY: &str = "requests";
-const REQUEST: &str = "request";
-const RESPONSE: &str = "response";
-const UNSENT: &str = "new";
-/// Starts the ID of a request that its client locks. Clients of Titan 0.3.0 do not.
+const MAILBOX_DIR: &str = "requests";
+const REQUEST_EXTENSION: &str = "request";
+const RESPONSE_EXTENSION: &str = "response";
+const UNSENT_EXTENSION: &str = "new";
+/// ID prefix of a request that its client keeps locked. Titan 0.3.0 clients do not lock their requests.
 const LOCKED_PREFIX: &str = "locked-";
 const SERVER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const CLIENT_POLL_INTERVAL: Duration = Duration::from_millis(25);
-/// Maximum time that a finished batch waits for clients, which may have been killed.
-const COLLECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of requests in progress. Further ones stay in the directory until there is room.
+/// How long a finished batch waits for clients to read their responses. A killed client never does.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of requests that are handled concurrently. Additional requests wait in the directory.
 const MAX_IN_PROGRESS: usize = 16;
 
-/// Creates an empty mailbox. The clients of a previous server see that their requests are gone, and repeat them.
-pub(super) fn create(batch: &Path) -> io::Result<()> {
-    remove(batch);
-    make_folders(&batch.join(DIRECTORY))
+/// Creates an empty mailbox. Clients of a previous server notice that their requests were removed, and resend them.
+pub(super) fn create(batch_dir: &Path) -> io::Result<()> {
+    remove(batch_dir);
+    create_private_dir_all(&batch_dir.join(MAILBOX_DIR))
 }
 
-pub(super) fn remove(batch: &Path) {
-    let _ = fs::remove_dir_all(batch.join(DIRECTORY));
+pub(super) fn remove(batch_dir: &Path) {
+    let _ = fs::remove_dir_all(batch_dir.join(MAILBOX_DIR));
 }
 
-/// Returns false if no process runs the batch, or if it is a release that has no mailbox.
-pub fn exists(batch: &Path) -> bool {
-    batch.join(DIRECTORY).is_dir()
+/// Returns `false` if no process is running the batch, or if that process is a Titan release without a mailbox.
+pub fn exists(batch_dir: &Path) -> bool {
+    batch_dir.join(MAILBOX_DIR).is_dir()
 }
 
-/// Serves requests while a driver runs, and then until their clients have read the responses: a request may have ended the
-/// batch, whose mailbox is removed next.
-pub async fn serve_during<T>(batch: &Path, driver: Requester, run: impl Future<Output = T>) -> T {
-    let finished = async {
+/// Serves requests until `run` completes and the clients have read their responses.
+///
+/// Waiting for the clients matters because a request may have stopped the batch, and the mailbox is removed right
+/// afterward.
+pub async fn serve_during<T>(batch_dir: &Path, driver: RequestSender, run: impl Future<Output = T>) -> T {
+    let run_and_drain = async {
         let outcome = run.await;
-        let is_in_use = || fs::read_dir(batch.join(DIRECTORY)).is_ok_and(|mut files| files.next().is_some());
-        let deadline = Instant::now() + COLLECT_TIMEOUT;
+        let is_in_use = || fs::read_dir(batch_dir.join(MAILBOX_DIR)).is_ok_and(|mut files| files.next().is_some());
+        let deadline = Instant::now() + DRAIN_TIMEOUT;
         while is_in_use() && Instant::now() < deadline {
             sleep(CLIENT_POLL_INTERVAL).await;
         }
         outcome
     };
     tokio::select! {
-        outcome = finished => outcome,
-        never = serve(batch, driver) => match never {},
+        outcome = run_and_drain => outcome,
+        never = serve(batch_dir, driver) => match never {},
     }
 }
 
 /// Passes requests to the driver until the future is dropped.
-pub(crate) async fn serve(batch: &Path, driver: Requester) -> Infallible {
-    let mut calls = JoinSet::new();
+pub(crate) async fn serve(batch_dir: &Path, driver: RequestSender) -> Infallible {
+    let mut handlers = JoinSet::new();
     let mut in_progress = SortedSet::new();
     let mut busy_until = Instant::now();
     loop {
-        // A ping is usually followed by a request.
+        // Poll faster right after a request, because a ping is usually followed by another request.
         let interval = if Instant::now() < busy_until { CLIENT_POLL_INTERVAL } else { SERVER_POLL_INTERVAL };
         tokio::select! {
-            Some(Ok(path)) = calls.join_next() => {
+            Some(Ok(path)) = handlers.join_next() => {
                 in_progress.remove(&path);
                 busy_until = Instant::now() + SERVER_POLL_INTERVAL;
             }
             () = sleep(interval) => {
-                for path in pending(batch) {
+                for path in pending_requests(batch_dir) {
                     if in_progress.len() < MAX_IN_PROGRESS && in_progress.insert(path.clone()) {
-                        calls.spawn(boxed(answer(path, driver.clone())));
+                        handlers.spawn(boxed(handle_request(path, driver.clone())));
                     }
                 }
             }
@@ -91,52 +95,54 @@ pub(crate) async fn serve(batch: &Path, driver: Requester) -> Infallible {
     }
 }
 
-fn pending(batch: &Path) -> SortedSet<PathBuf> {
-    let paths = fs::read_dir(batch.join(DIRECTORY)).into_iter().flatten().flatten().map(|entry| entry.path());
-    paths.filter(|path| path.extension().is_some_and(|extension| extension == REQUEST)).collect()
+fn pending_requests(batch_dir: &Path) -> SortedSet<PathBuf> {
+    let paths = fs::read_dir(batch_dir.join(MAILBOX_DIR)).into_iter().flatten().flatten().map(|entry| entry.path());
+    paths.filter(|path| path.extension().is_some_and(|extension| extension == REQUEST_EXTENSION)).collect()
 }
 
-async fn answer(path: PathBuf, driver: Requester) -> PathBuf {
+async fn handle_request(path: PathBuf, driver: RequestSender) -> PathBuf {
     let response = match fs::read(&path).map(|bytes| serde_json::from_slice(&bytes)) {
         Ok(Ok(request)) => tokio::select! {
             biased;
             () = async { while !is_withdrawn(&path) { sleep(CLIENT_POLL_INTERVAL).await } } => None,
             response = driver.call(request) => response,
         },
-        Ok(Err(_)) => Some(Err(Refusal::new("the batch is run by a version of Titan that lacks this request"))),
+        Ok(Err(_)) => {
+            Some(Err(RequestRejection::new("the batch is run by a version of Titan that lacks this request")))
+        }
         Err(_) => None,
     };
-    // A client that gets no response repeats its request.
+    // A client that gets no response resends its request.
     if let Some(response) = response {
-        let _ = write(&path.with_extension(RESPONSE), &response);
+        let _ = write_json(&path.with_extension(RESPONSE_EXTENSION), &response);
     }
     if is_withdrawn(&path) {
-        let _ = fs::remove_file(path.with_extension(RESPONSE));
+        let _ = fs::remove_file(path.with_extension(RESPONSE_EXTENSION));
     }
     let _ = fs::remove_file(&path);
     path
 }
 
-fn is_withdrawn(request: &Path) -> bool {
-    let was_locked = request.file_name().is_some_and(|name| name.to_string_lossy().starts_with(LOCKED_PREFIX));
-    match File::open(request) {
-        Ok(file) => was_locked && file.try_lock_shared().is_ok(),
+fn is_withdrawn(request_path: &Path) -> bool {
+    let uses_lock = request_path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(LOCKED_PREFIX));
+    match File::open(request_path) {
+        Ok(file) => uses_lock && file.try_lock_shared().is_ok(),
         Err(error) => error.kind() == io::ErrorKind::NotFound,
     }
 }
 
 /// Sends a request and waits for the response. Returns `None` if the process stopped running the batch first.
-pub async fn call(batch: &Path, request: &Request) -> io::Result<Option<Response>> {
-    let files = Exchange::new(batch);
+pub async fn call(batch_dir: &Path, request: &BatchRequest) -> io::Result<Option<BatchResponse>> {
+    let files = RequestFiles::new(batch_dir);
     let _lock = match files.send(request) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        sent => sent?,
+        result => result?,
     };
     loop {
         sleep(CLIENT_POLL_INTERVAL).await;
         // Checked first, so that a response written just before the server exits is not missed.
-        let is_pending = files.path(REQUEST).exists() && lock::holder(batch).is_some();
-        match fs::read(files.path(RESPONSE)) {
+        let is_pending = files.path(REQUEST_EXTENSION).exists() && lock::batch_holder(batch_dir).is_some();
+        match fs::read(files.path(RESPONSE_EXTENSION)) {
             Ok(bytes) => return Ok(Some(serde_json::from_slice(&bytes)?)),
             Err(_) if is_pending => {}
             Err(_) => return Ok(None),
@@ -144,26 +150,26 @@ pub async fn call(batch: &Path, request: &Request) -> io::Result<Option<Response
     }
 }
 
-fn write(path: &Path, message: &impl Serialize) -> io::Result<()> {
+fn write_json(path: &Path, message: &impl Serialize) -> io::Result<()> {
     replace_file(path, &serde_json::to_vec(message)?)
 }
 
 /// The files of one request, removed on drop.
-struct Exchange(PathBuf);
+struct RequestFiles(PathBuf);
 
-impl Exchange {
-    fn new(batch: &Path) -> Self {
+impl RequestFiles {
+    fn new(batch_dir: &Path) -> Self {
         let id = RandomState::new().hash_one(std::process::id());
-        Self(batch.join(DIRECTORY).join(format!("{LOCKED_PREFIX}{id:016x}")))
+        Self(batch_dir.join(MAILBOX_DIR).join(format!("{LOCKED_PREFIX}{id:016x}")))
     }
 
-    /// Returns the locked file. Closing it withdraws the request.
-    fn send(&self, request: &Request) -> io::Result<File> {
-        let mut file = make_file(&self.path(UNSENT))?;
+    /// Writes the request and returns its locked file. Closing the file withdraws the request.
+    fn send(&self, request: &BatchRequest) -> io::Result<File> {
+        let mut file = create_private_file(&self.path(UNSENT_EXTENSION))?;
         file.write_all(&serde_json::to_vec(request)?)?;
         // On NFS, locking also flushes the content, as closing would.
         file.try_lock()?;
-        fs::rename(self.path(UNSENT), self.path(REQUEST))?;
+        fs::rename(self.path(UNSENT_EXTENSION), self.path(REQUEST_EXTENSION))?;
         Ok(file)
     }
 
@@ -172,9 +178,9 @@ impl Exchange {
     }
 }
 
-impl Drop for Exchange {
+impl Drop for RequestFiles {
     fn drop(&mut self) {
-        for extension in [UNSENT, REQUEST, RESPONSE] {
+        for extension in [UNSENT_EXTENSION, REQUEST_EXTENSION, RESPONSE_EXTENSION] {
             let _ = fs::remove_file(self.path(extension));
         }
     }
@@ -186,116 +192,117 @@ mod tests {
 
     use super::*;
 
-    fn running_batch() -> (TempDir, lock::Lock) {
-        let batch = tempfile::tempdir().unwrap();
-        let lock = lock::take_lock(batch.path()).unwrap().unwrap();
-        create(batch.path()).unwrap();
-        (batch, lock)
+    fn running_batch() -> (TempDir, lock::ExclusiveLock) {
+        let batch_dir = tempfile::tempdir().unwrap();
+        let lock = lock::lock_batch(batch_dir.path()).unwrap().unwrap();
+        create(batch_dir.path()).unwrap();
+        (batch_dir, lock)
     }
 
-    /// Sends a request to a driver that gives this response, or stops without one.
-    async fn call_driver(batch: &Path, response: Option<Response>) -> Option<Response> {
-        let (requester, mut calls) = Requester::channel();
+    /// Sends a request to a fake driver that replies with `response`, or stops without replying if it is `None`.
+    async fn call_driver(batch_dir: &Path, response: Option<BatchResponse>) -> Option<BatchResponse> {
+        let (sender, mut calls) = RequestSender::channel();
         let driver = async {
             let call = calls.recv().await.unwrap();
-            assert_eq!(call.request, Request::Cancel);
+            assert_eq!(call.request, BatchRequest::Cancel);
             if let Some(response) = response {
                 call.reply.send(response).unwrap();
             }
         };
         tokio::select! {
-            (response, ()) = async { tokio::join!(call(batch, &Request::Cancel), driver) } => response.unwrap(),
-            never = serve(batch, requester) => match never {},
+            (response, ()) = async { tokio::join!(call(batch_dir, &BatchRequest::Cancel), driver) } => response.unwrap(),
+            never = serve(batch_dir, sender) => match never {},
         }
     }
 
     #[tokio::test]
-    async fn a_client_gets_the_response_of_the_driver_and_leaves_no_file() {
-        let (batch, _lock) = running_batch();
-        for response in [Some(Ok(())), Some(Err(Refusal::new("no").with_hint("later"))), None] {
-            assert_eq!(call_driver(batch.path(), response.clone()).await, response);
-            assert_eq!(fs::read_dir(batch.path().join(DIRECTORY)).unwrap().count(), 0);
+    async fn client_receives_response_and_leaves_no_files() {
+        let (batch_dir, _lock) = running_batch();
+        for response in [Some(Ok(())), Some(Err(RequestRejection::new("no").with_hint("later"))), None] {
+            assert_eq!(call_driver(batch_dir.path(), response.clone()).await, response);
+            assert_eq!(fs::read_dir(batch_dir.path().join(MAILBOX_DIR)).unwrap().count(), 0);
         }
     }
 
     #[tokio::test]
-    async fn a_client_gets_the_response_to_a_request_that_ends_the_batch() {
-        let (batch, _lock) = running_batch();
-        let (requester, mut calls) = Requester::channel();
+    async fn response_is_delivered_when_request_stops_batch() {
+        let (batch_dir, _lock) = running_batch();
+        let (sender, mut calls) = RequestSender::channel();
         let server = async {
-            serve_during(batch.path(), requester, async { calls.recv().await.unwrap().reply.send(Ok(())).unwrap() })
+            serve_during(batch_dir.path(), sender, async { calls.recv().await.unwrap().reply.send(Ok(())).unwrap() })
                 .await;
-            remove(batch.path());
+            remove(batch_dir.path());
         };
-        assert_eq!(tokio::join!(call(batch.path(), &Request::Cancel), server).0.unwrap(), Some(Ok(())));
+        assert_eq!(tokio::join!(call(batch_dir.path(), &BatchRequest::Cancel), server).0.unwrap(), Some(Ok(())));
     }
 
     #[tokio::test]
-    async fn a_request_ends_without_a_response_if_no_process_runs_the_batch() {
-        let (batch, lock) = running_batch();
+    async fn call_returns_none_if_batch_is_not_running() {
+        let (batch_dir, lock) = running_batch();
         drop(lock);
-        assert_eq!(call(batch.path(), &Request::Cancel).await.unwrap(), None);
-        assert!(pending(batch.path()).is_empty());
-        remove(batch.path());
-        assert_eq!(call(batch.path(), &Request::Cancel).await.unwrap(), None);
+        assert_eq!(call(batch_dir.path(), &BatchRequest::Cancel).await.unwrap(), None);
+        assert!(pending_requests(batch_dir.path()).is_empty());
+        remove(batch_dir.path());
+        assert_eq!(call(batch_dir.path(), &BatchRequest::Cancel).await.unwrap(), None);
     }
 
     #[tokio::test]
-    async fn a_new_server_drops_the_requests_to_the_previous_one() {
-        let (batch, _lock) = running_batch();
+    async fn new_server_drops_pending_requests() {
+        let (batch_dir, _lock) = running_batch();
         let restart = async {
-            assert_eq!(pending(batch.path()).len(), 1);
-            create(batch.path()).unwrap();
+            assert_eq!(pending_requests(batch_dir.path()).len(), 1);
+            create(batch_dir.path()).unwrap();
         };
-        assert_eq!(tokio::join!(biased; call(batch.path(), &Request::Cancel), restart).0.unwrap(), None);
+        assert_eq!(tokio::join!(biased; call(batch_dir.path(), &BatchRequest::Cancel), restart).0.unwrap(), None);
     }
 
     #[tokio::test]
-    async fn the_request_of_a_killed_client_never_reaches_the_driver() {
-        let (batch, _lock) = running_batch();
-        let (requester, mut calls) = Requester::channel();
-        let files = Exchange::new(batch.path());
-        files.send(&Request::Cancel).unwrap().unlock().unwrap();
-        answer(files.path(REQUEST), requester).await;
+    async fn killed_clients_request_never_reaches_driver() {
+        let (batch_dir, _lock) = running_batch();
+        let (sender, mut calls) = RequestSender::channel();
+        let files = RequestFiles::new(batch_dir.path());
+        files.send(&BatchRequest::Cancel).unwrap().unlock().unwrap();
+        handle_request(files.path(REQUEST_EXTENSION), sender).await;
         assert!(calls.recv().await.is_none());
-        assert_eq!(fs::read_dir(batch.path().join(DIRECTORY)).unwrap().count(), 0);
+        assert_eq!(fs::read_dir(batch_dir.path().join(MAILBOX_DIR)).unwrap().count(), 0);
     }
 
     #[tokio::test]
-    async fn a_request_that_waits_for_the_driver_is_withdrawn_when_its_client_leaves() {
-        let (batch, _lock) = running_batch();
-        let (requester, mut calls) = Requester::channel();
-        let withdrawn = async {
+    async fn queued_request_is_withdrawn_when_client_exits() {
+        let (batch_dir, _lock) = running_batch();
+        let (sender, mut calls) = RequestSender::channel();
+        let wait_for_withdrawal = async {
             let mut queued = tokio::select! {
-                response = call(batch.path(), &Request::Cancel) => panic!("{response:?}"),
+                response = call(batch_dir.path(), &BatchRequest::Cancel) => panic!("{response:?}"),
                 queued = calls.recv() => queued.unwrap(),
             };
             queued.reply.closed().await;
         };
         tokio::select! {
-            () = withdrawn => {}
-            never = serve(batch.path(), requester) => match never {},
+            () = wait_for_withdrawal => {}
+            never = serve(batch_dir.path(), sender) => match never {},
         }
     }
 
     #[tokio::test]
-    async fn a_client_that_does_not_lock_its_requests_gets_a_response() {
-        let (batch, _lock) = running_batch();
-        let (requester, mut calls) = Requester::channel();
-        let path = batch.path().join(DIRECTORY).join("1.request");
-        write(&path, &Request::Cancel).unwrap();
+    async fn legacy_client_without_lock_receives_response() {
+        let (batch_dir, _lock) = running_batch();
+        let (sender, mut calls) = RequestSender::channel();
+        let path = batch_dir.path().join(MAILBOX_DIR).join("1.request");
+        write_json(&path, &BatchRequest::Cancel).unwrap();
         let driver = async { calls.recv().await.unwrap().reply.send(Ok(())).unwrap() };
-        assert!(tokio::join!(answer(path, requester), driver).0.with_extension(RESPONSE).exists());
+        assert!(tokio::join!(handle_request(path, sender), driver).0.with_extension(RESPONSE_EXTENSION).exists());
     }
 
     #[tokio::test]
-    async fn an_unknown_request_is_refused() {
-        let (batch, _lock) = running_batch();
-        let path = batch.path().join(DIRECTORY).join("1.request");
-        write(&path, &"unknown").unwrap();
-        answer(path.clone(), Requester::channel().0).await;
-        let response: Response = serde_json::from_slice(&fs::read(path.with_extension(RESPONSE)).unwrap()).unwrap();
-        assert!(response.unwrap_err().problem.contains("lacks this request"));
+    async fn unknown_request_is_rejected() {
+        let (batch_dir, _lock) = running_batch();
+        let path = batch_dir.path().join(MAILBOX_DIR).join("1.request");
+        write_json(&path, &"unknown").unwrap();
+        handle_request(path.clone(), RequestSender::channel().0).await;
+        let response: BatchResponse =
+            serde_json::from_slice(&fs::read(path.with_extension(RESPONSE_EXTENSION)).unwrap()).unwrap();
+        assert!(response.unwrap_err().message.contains("lacks this request"));
         assert!(!path.exists());
     }
 }

@@ -1,35 +1,42 @@
-//! Answers the question that every client asks first: who runs this batch?
+//! Determines who is currently running a batch.
 
 use std::path::Path;
 
-use super::detached::Detached;
-use super::lock::{self, Holder};
+use super::detached::DetachRecord;
+use super::lock::{self, LockHolder};
 
-/// The one active manager of a batch.
+/// The party that is responsible for a batch. A batch has at most one active manager.
 #[derive(Debug, Clone)]
-pub enum Owner {
+pub enum BatchOwner {
     /// A process that holds the lock of the batch directory.
-    Process(Holder),
-    /// The manager replicas. A process that downloads their results also holds the lock, but owns nothing.
-    Hosts(Box<Detached>),
-    /// No manager runs, and this process is about to detach the batch.
-    Handover(Holder),
+    Process(LockHolder),
+    /// The manager replicas of a detached batch. A process that downloads their results holds the directory lock, but
+    /// is not the owner.
+    Hosts(Box<DetachRecord>),
+    /// No manager is running, and the given process is detaching the batch.
+    Handover(LockHolder),
     /// The batch is interrupted or finished.
-    Nobody,
+    Unowned,
 }
 
-impl Owner {
-    pub fn of(batch: &Path) -> Self {
-        // Ownership moves from a process through a handover to the hosts, so checking in that order misses no owner.
-        let local = lock::holder(batch).map(Self::Process).or_else(|| lock::handover(batch).map(Self::Handover));
-        Detached::of(batch).map(|detached| Self::Hosts(Box::new(detached))).or(local).unwrap_or(Self::Nobody)
+impl BatchOwner {
+    pub fn detect(batch_dir: &Path) -> Self {
+        // Ownership passes from a process to a handover to the hosts. Checking in the same order cannot miss an owner
+        // during a transition.
+        let local_owner = lock::batch_holder(batch_dir)
+            .map(Self::Process)
+            .or_else(|| lock::handover_holder(batch_dir).map(Self::Handover));
+        DetachRecord::read(batch_dir)
+            .map(|record| Self::Hosts(Box::new(record)))
+            .or(local_owner)
+            .unwrap_or(Self::Unowned)
     }
 
     /// Returns the local process that is responsible for the batch.
-    pub fn process(&self) -> Option<&Holder> {
+    pub fn process(&self) -> Option<&LockHolder> {
         match self {
             Self::Process(holder) | Self::Handover(holder) => Some(holder),
-            Self::Hosts(_) | Self::Nobody => None,
+            Self::Hosts(_) | Self::Unowned => None,
         }
     }
 }
@@ -38,41 +45,44 @@ impl Owner {
 mod tests {
     use titan_config::cluster::SshOptions;
 
-    use super::super::detached::Protocol;
+    use super::super::detached::DaemonProtocol;
     use super::*;
 
-    fn detach(batch: &Path) -> Detached {
+    fn detach(batch_dir: &Path) -> DetachRecord {
         let replicas = Vec::new();
         let workers = Vec::new();
         let ssh = SshOptions::default();
-        let detached = Detached { replicas, workers, ssh, secret: 1, adopted: None, protocol: Protocol::Raft };
-        detached.write(batch).unwrap();
-        detached
+        let record =
+            DetachRecord { replicas, workers, ssh, secret: 1, adopted_id: None, protocol: DaemonProtocol::Raft };
+        record.write(batch_dir).unwrap();
+        record
     }
 
     #[test]
-    fn a_batch_has_an_owner_at_every_step_of_a_handover() {
-        let directory = tempfile::tempdir().unwrap();
-        let batch = directory.path();
-        assert!(matches!(Owner::of(batch), Owner::Nobody));
-        let running = lock::take_lock(batch).unwrap().unwrap();
-        let _handover = lock::Handover::start(batch).unwrap().unwrap();
-        assert!(matches!(Owner::of(batch), Owner::Process(holder) if holder.pid == std::process::id()));
-        drop(running);
-        assert!(matches!(Owner::of(batch), Owner::Handover(_)));
-        detach(batch);
-        assert!(matches!(Owner::of(batch), Owner::Hosts(_)));
+    fn batch_has_owner_throughout_handover() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let batch_dir = temp_dir.path();
+        assert!(matches!(BatchOwner::detect(batch_dir), BatchOwner::Unowned));
+        let batch_lock = lock::lock_batch(batch_dir).unwrap().unwrap();
+        let _handover_lock = lock::HandoverLock::acquire(batch_dir).unwrap().unwrap();
+        assert!(
+            matches!(BatchOwner::detect(batch_dir), BatchOwner::Process(holder) if holder.pid == std::process::id())
+        );
+        drop(batch_lock);
+        assert!(matches!(BatchOwner::detect(batch_dir), BatchOwner::Handover(_)));
+        detach(batch_dir);
+        assert!(matches!(BatchOwner::detect(batch_dir), BatchOwner::Hosts(_)));
     }
 
     #[test]
-    fn a_lock_holder_does_not_own_a_detached_batch() {
-        let directory = tempfile::tempdir().unwrap();
-        let batch = directory.path();
-        let detached = detach(batch);
-        let _download = lock::take_lock(batch).unwrap().unwrap();
-        assert!(matches!(Owner::of(batch), Owner::Hosts(_)));
-        assert_eq!(Owner::of(batch).process(), None);
-        detached.release(batch, &[]);
-        assert!(matches!(Owner::of(batch), Owner::Process(_)));
+    fn lock_holder_does_not_own_detached_batch() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let batch_dir = temp_dir.path();
+        let record = detach(batch_dir);
+        let _download_lock = lock::lock_batch(batch_dir).unwrap().unwrap();
+        assert!(matches!(BatchOwner::detect(batch_dir), BatchOwner::Hosts(_)));
+        assert_eq!(BatchOwner::detect(batch_dir).process(), None);
+        record.release(batch_dir, &[]);
+        assert!(matches!(BatchOwner::detect(batch_dir), BatchOwner::Process(_)));
     }
 }

@@ -1,5 +1,5 @@
-//! Removes old batches, judged by file times and the local clock. A wrong clock only changes how long a batch is
-//! retained.
+//! Removes old batches, based on file modification times and the local clock. A wrong clock only affects how long a
+//! batch is retained.
 
 use std::fs;
 use std::path::Path;
@@ -7,132 +7,134 @@ use std::time::{Duration, SystemTime};
 
 use titan_config::cluster::StateOptions;
 
-use super::Store;
-use super::ended::{self, BatchState, EndMark};
-use super::lock::take_over;
-use super::temporaries::remove_left;
+use super::BatchStore;
+use super::end_marker::{self, BatchLifecycle, EndMarker};
+use super::lock::lock_if_abandoned;
+use super::temp_files::remove_stale_temp_files;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// Most COMPLETED batches that are kept.
-const MAX_COMPLETED: usize = 100;
-/// Time for which batches that ended otherwise are kept.
-const KEEP_ENDED: Duration = DAY.saturating_mul(30);
-/// Time for which batches that could be resumed are kept.
-const KEEP_UNFINISHED: Duration = DAY.saturating_mul(90);
+/// Maximum number of completed batches to retain.
+const MAX_COMPLETED_BATCHES: usize = 100;
+/// How long failed and cancelled batches are retained.
+const UNSUCCESSFUL_RETENTION: Duration = DAY.saturating_mul(30);
+/// How long resumable batches are retained.
+const UNFINISHED_RETENTION: Duration = DAY.saturating_mul(90);
 
-/// Stage of a batch, by the mark in its directory.
+/// Determines how long a batch is retained.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Stage {
-    /// The batch was killed before anything was begun.
-    Unborn,
+enum RetentionClass {
+    /// The process was killed before the batch started.
+    NeverStarted,
     Unfinished,
     Completed,
-    Ended,
+    Unsuccessful,
 }
 
-/// Removes batches that are too old, and what killed titans have left elsewhere. The lock of the folder must be held.
-pub(super) fn sweep(store: &Store, options: StateOptions) {
+/// Removes expired batches and the temporary files of killed processes. The caller must hold the store lock.
+pub(super) fn prune_batches(store: &BatchStore, options: StateOptions) {
     let mut completed: Vec<(Duration, std::path::PathBuf)> = Vec::new();
-    for (id, path) in store.entries() {
-        let Ok(_lock) = take_over(&path) else { continue };
-        remove_left(&path, &id);
-        let stage = stage(&path);
-        let age = age(&path);
-        let limit = match stage {
-            Stage::Unborn => Duration::ZERO,
-            Stage::Unfinished => KEEP_UNFINISHED,
-            Stage::Ended => KEEP_ENDED,
-            Stage::Completed => options.keep,
+    for (id, path) in store.batch_dirs() {
+        let Ok(_lock) = lock_if_abandoned(&path) else { continue };
+        remove_stale_temp_files(&path, &id);
+        let class = classify(&path);
+        let age = idle_time(&path);
+        let retention = match class {
+            RetentionClass::NeverStarted => Duration::ZERO,
+            RetentionClass::Unfinished => UNFINISHED_RETENTION,
+            RetentionClass::Unsuccessful => UNSUCCESSFUL_RETENTION,
+            RetentionClass::Completed => options.keep,
         };
-        if age >= limit {
+        if age >= retention {
             let _ = fs::remove_dir_all(&path);
-        } else if stage == Stage::Completed {
+        } else if class == RetentionClass::Completed {
             completed.push((age, path));
         }
     }
     titan_collections::sort(&mut completed);
-    for (_, path) in completed.iter().skip(MAX_COMPLETED) {
+    for (_, path) in completed.iter().skip(MAX_COMPLETED_BATCHES) {
         let _ = fs::remove_dir_all(path);
     }
 }
 
-fn stage(batch: &Path) -> Stage {
-    match EndMark::read(batch) {
-        Some(mark) if mark.state == BatchState::Completed => Stage::Completed,
-        Some(_) => Stage::Ended,
-        // A journal is longer than its header once something was begun.
-        None => match fs::metadata(batch.join(super::journal::FILE)) {
-            Ok(journal) if journal.len() > 16 => Stage::Unfinished,
-            _ => Stage::Unborn,
+fn classify(batch_dir: &Path) -> RetentionClass {
+    match EndMarker::read(batch_dir) {
+        Some(marker) if marker.state == BatchLifecycle::Completed => RetentionClass::Completed,
+        Some(_) => RetentionClass::Unsuccessful,
+        // Once the batch has started, the journal is longer than its 16-byte header.
+        None => match fs::metadata(batch_dir.join(super::journal::JOURNAL_FILE)) {
+            Ok(journal) if journal.len() > 16 => RetentionClass::Unfinished,
+            _ => RetentionClass::NeverStarted,
         },
     }
 }
 
-/// Returns for how long nobody has worked on the batch.
-fn age(batch: &Path) -> Duration {
-    let modified = |file: &str| fs::metadata(batch.join(file)).and_then(|data| data.modified()).ok();
-    let last = modified(ended::FILE).into_iter().chain(modified(super::journal::FILE)).max();
-    #[expect(clippy::disallowed_methods, reason = "how long files are kept is for people")]
+/// Returns the time since the batch's journal or end marker was last modified.
+fn idle_time(batch_dir: &Path) -> Duration {
+    let modified = |file: &str| fs::metadata(batch_dir.join(file)).and_then(|metadata| metadata.modified()).ok();
+    let last_modified =
+        modified(end_marker::END_MARKER_FILE).into_iter().chain(modified(super::journal::JOURNAL_FILE)).max();
+    #[expect(clippy::disallowed_methods, reason = "retention periods are measured in wall-clock time")]
     let now = SystemTime::now();
-    last.and_then(|last| now.duration_since(last).ok()).unwrap_or_default()
+    last_modified.and_then(|last_modified| now.duration_since(last_modified).ok()).unwrap_or_default()
 }
 
 #[cfg(test)]
 mod tests {
     use std::fs::File;
 
-    use titan_manager::{End, Verdict};
+    use titan_manager::{BatchCompletion, FinishReason};
 
     use super::*;
-    use crate::any_batch;
+    use crate::create_test_batch;
 
-    fn make(folder: &Path, id: &str, state: Option<BatchState>, age: Duration) {
-        let batch = folder.join(id);
-        fs::create_dir(&batch).unwrap();
-        #[expect(clippy::disallowed_methods, reason = "files that are old")]
-        let then = SystemTime::now() - age;
+    fn create_aged_batch(store_dir: &Path, id: &str, state: Option<BatchLifecycle>, age: Duration) {
+        let batch_dir = store_dir.join(id);
+        fs::create_dir(&batch_dir).unwrap();
+        #[expect(clippy::disallowed_methods, reason = "backdates file modification times")]
+        let modified = SystemTime::now() - age;
         let mut files = vec![("lock", String::new()), ("journal", "x".repeat(20))];
-        let verdict = Verdict { end: End::Done, completed: 1, failed: 0, cancelled: 0 };
-        let mark = |state| serde_json::to_string(&EndMark { state, verdict, exit_code: 0, at_ms: 0 }).unwrap();
-        files.extend(state.map(|state| ("ended", mark(state))));
+        let completion = BatchCompletion { reason: FinishReason::Done, completed: 1, failed: 0, cancelled: 0 };
+        let marker_json =
+            |state| serde_json::to_string(&EndMarker { state, completion, exit_code: 0, at_ms: 0 }).unwrap();
+        files.extend(state.map(|state| ("ended", marker_json(state))));
         for (name, text) in files {
-            fs::write(batch.join(name), text).unwrap();
-            File::options().write(true).open(batch.join(name)).unwrap().set_modified(then).unwrap();
+            fs::write(batch_dir.join(name), text).unwrap();
+            File::options().write(true).open(batch_dir.join(name)).unwrap().set_modified(modified).unwrap();
         }
     }
 
     #[test]
-    fn each_kind_of_batch_is_kept_as_long_as_it_is_worth() {
-        let folder = tempfile::tempdir().unwrap();
+    fn retention_period_depends_on_batch_state() {
+        let temp_dir = tempfile::tempdir().unwrap();
         let hour = Duration::from_secs(3_600);
-        for (id, ended, limit) in [
-            ("completed", Some(BatchState::Completed), DAY * 7),
-            ("failed", Some(BatchState::Failed), DAY * 30),
-            ("cancelled", Some(BatchState::Cancelled), DAY * 30),
+        for (id, state, retention) in [
+            ("completed", Some(BatchLifecycle::Completed), DAY * 7),
+            ("failed", Some(BatchLifecycle::Failed), DAY * 30),
+            ("cancelled", Some(BatchLifecycle::Cancelled), DAY * 30),
             ("unfinished", None, DAY * 90),
         ] {
-            make(folder.path(), &format!("{id}1"), ended, limit - hour);
-            make(folder.path(), &format!("{id}2"), ended, limit + hour);
+            create_aged_batch(temp_dir.path(), &format!("{id}1"), state, retention - hour);
+            create_aged_batch(temp_dir.path(), &format!("{id}2"), state, retention + hour);
         }
-        let store = Store::at(folder.path());
-        let new = any_batch(folder.path());
-        let mut left: Vec<_> = store.entries().map(|(id, _)| id.to_string()).collect();
-        left.retain(|id| id != new.id().as_str());
-        left.sort();
-        assert_eq!(left, ["cancelled1", "completed1", "failed1", "unfinished1"]);
+        let store = BatchStore::new(temp_dir.path());
+        let new_batch = create_test_batch(temp_dir.path());
+        let mut remaining: Vec<_> = store.batch_dirs().map(|(id, _)| id.to_string()).collect();
+        remaining.retain(|id| id != new_batch.id().as_str());
+        remaining.sort();
+        assert_eq!(remaining, ["cancelled1", "completed1", "failed1", "unfinished1"]);
     }
 
     #[test]
-    fn of_very_many_completed_ones_the_newest_are_kept() {
-        let folder = tempfile::tempdir().unwrap();
-        for number in 0..MAX_COMPLETED + 5 {
+    fn oldest_completed_batches_are_pruned_above_limit() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        for number in 0..MAX_COMPLETED_BATCHES + 5 {
             let age = Duration::from_secs(number as u64 * 60);
-            make(folder.path(), &format!("b{number:04}"), Some(BatchState::Completed), age);
+            create_aged_batch(temp_dir.path(), &format!("b{number:04}"), Some(BatchLifecycle::Completed), age);
         }
-        let store = Store::at(folder.path());
-        sweep(&store, StateOptions::default());
-        let mut left: Vec<_> = store.entries().map(|(id, _)| id.to_string()).collect();
-        left.sort();
-        assert_eq!((left.len(), left.last().unwrap().as_str()), (MAX_COMPLETED, "b0099"));
+        let store = BatchStore::new(temp_dir.path());
+        prune_batches(&store, StateOptions::default());
+        let mut remaining: Vec<_> = store.batch_dirs().map(|(id, _)| id.to_string()).collect();
+        remaining.sort();
+        assert_eq!((remaining.len(), remaining.last().unwrap().as_str()), (MAX_COMPLETED_BATCHES, "b0099"));
     }
 }

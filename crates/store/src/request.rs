@@ -1,4 +1,4 @@
-//! Requests that clients make of a batch's manager, wherever it runs.
+//! Requests from clients to a batch's manager, whether it runs locally or on the hosts.
 //!
 //! The driver validates a request, appends it to the log, and replies once it is committed. To add a request, add a
 //! variant here and handle it in `driver/requests.rs`; no transport needs to change.
@@ -8,47 +8,48 @@ use std::hash::{BuildHasher, RandomState};
 use serde::{Deserialize, Serialize};
 use titan_config::Error;
 use titan_config::cluster::Host;
-use titan_config::values::combine::Values;
+use titan_config::values::combine::ValueRow;
 use titan_manager::RequestId;
-use titan_spec::batch::change::Change;
+use titan_spec::batch::update::ServiceUpdate;
 use tokio::sync::{mpsc, oneshot};
 
-/// Maximum number of requests that wait for the driver.
-const MAX_QUEUED: usize = 16;
-/// Maximum sum of [`added_bytes`] in one request, which must fit into one record of the log.
+/// Capacity of the driver's request queue.
+const MAX_QUEUED_REQUESTS: usize = 16;
+/// Maximum sum of [`encoded_row_bytes`] in one request. A request must fit into a single log record.
 pub const MAX_REQUEST_BYTES: usize = 768 << 10;
 
-/// Returns how much of a request the values of one added task take.
-pub fn added_bytes(values: &Values) -> usize {
+/// Returns the encoded size of the values of one added task.
+pub fn encoded_row_bytes(values: &ValueRow) -> usize {
     const LENGTH_BYTES: usize = size_of::<u64>();
     LENGTH_BYTES + values.iter().map(|value| LENGTH_BYTES + value.len()).sum::<usize>()
 }
 
-/// A request to the manager. Clients repeat a request whose reply was lost, so each one must be idempotent.
+/// A request to the manager. Clients resend a request whose reply was lost, so every request must be idempotent.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Request {
+pub enum BatchRequest {
     /// Cancels the batch permanently.
     Cancel,
     /// Starts a rolling update of each service that differs from its running version.
-    UpdateServices(Vec<Change>),
+    UpdateServices(Vec<ServiceUpdate>),
     /// First step of a handover: reads all remaining values into the log.
     ReadAllValues,
-    /// Second step of a handover: waits for the tasks on all hosts but `adopted_hosts`, then pauses until the handover
-    /// is committed or abandoned.
+    /// Second step of a handover: waits for running tasks to finish, except on `adopted_hosts`, then pauses until the
+    /// handover is committed or abandoned.
     Pause { adopted_hosts: Vec<String> },
-    /// Changes the running batch, unless a request with this ID already has.
-    Control { id: RequestId, action: Action },
-    /// Changes nothing. The response shows that the manager takes requests.
+    /// Applies an action to the running batch. A request whose ID was already applied is ignored.
+    Control { id: RequestId, action: ControlAction },
+    /// Checks that the manager is accepting requests.
     Ping,
 }
 
-/// A change to a running batch. Tasks and hosts have the names that the user typed, since only the manager knows them all.
+/// A change to a running batch. Task and host names are passed as the user typed them, because only the manager can
+/// resolve them.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Action {
+pub enum ControlAction {
     CancelTasks(Vec<String>),
-    /// Retries these failed tasks, or all if none is named.
+    /// Retries the given failed tasks, or all failed tasks if the list is empty.
     Retry(Vec<String>),
     Pause,
     Unpause,
@@ -60,45 +61,46 @@ pub enum Action {
         hosts: Vec<String>,
         slots: u32,
     },
-    /// `daemon` is how the manager replicas reach the host, if the batch is detached.
+    /// Adds a host. For a detached batch, `daemon` describes how the manager replicas reach it.
     AddHost {
         host: Box<Host>,
         daemon: Vec<u8>,
     },
-    /// Adds one task for each item to a map.
-    AddValues(Vec<Values>),
+    /// Adds one task per row to a map.
+    AddValues(Vec<ValueRow>),
 }
 
-/// The reason why the manager did not carry out a request.
+/// The reason why the manager rejected a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Refusal {
-    pub problem: String,
+pub struct RequestRejection {
+    #[serde(rename = "problem")]
+    pub message: String,
     pub hint: Option<String>,
 }
 
-pub type Response = Result<(), Refusal>;
+pub type BatchResponse = Result<(), RequestRejection>;
 
 /// A request and the channel for its response. The channel closes without a response if the manager stops first.
 #[derive(Debug)]
-pub struct Call {
-    pub request: Request,
-    pub reply: oneshot::Sender<Response>,
+pub struct RequestEnvelope {
+    pub request: BatchRequest,
+    pub reply: oneshot::Sender<BatchResponse>,
 }
 
 /// Sends requests to a driver in this process.
 #[derive(Debug, Clone)]
-pub struct Requester(mpsc::Sender<Call>);
+pub struct RequestSender(mpsc::Sender<RequestEnvelope>);
 
-impl From<Action> for Request {
-    /// Gives the action a new ID.
-    fn from(action: Action) -> Self {
+impl From<ControlAction> for BatchRequest {
+    /// Wraps the action in a request with a new random ID.
+    fn from(action: ControlAction) -> Self {
         Self::Control { id: RequestId(RandomState::new().hash_one(std::process::id())), action }
     }
 }
 
-impl Refusal {
-    pub fn new(problem: impl Into<String>) -> Self {
-        Self { problem: problem.into(), hint: None }
+impl RequestRejection {
+    pub fn new(message: impl Into<String>) -> Self {
+        Self { message: message.into(), hint: None }
     }
 
     #[must_use]
@@ -107,30 +109,32 @@ impl Refusal {
     }
 }
 
-impl From<Refusal> for Error {
-    fn from(Refusal { problem, hint }: Refusal) -> Self {
-        Self { remedy: hint, ..Self::asked(problem) }
+impl From<RequestRejection> for Error {
+    fn from(RequestRejection { message, hint }: RequestRejection) -> Self {
+        Self { remedy: hint, ..Self::usage(message) }
     }
 }
 
-impl From<Error> for Refusal {
-    fn from(Error { problem, remedy, .. }: Error) -> Self {
-        Self { problem, hint: remedy }
+impl From<Error> for RequestRejection {
+    fn from(Error { problem: message, remedy: hint, .. }: Error) -> Self {
+        Self { message, hint }
     }
 }
 
-impl Requester {
-    /// Returns a requester and the receiver for the driver.
-    pub fn channel() -> (Self, mpsc::Receiver<Call>) {
-        let (sender, receiver) = mpsc::channel(MAX_QUEUED);
+impl RequestSender {
+    /// Creates a request channel. The receiver is for the driver.
+    pub fn channel() -> (Self, mpsc::Receiver<RequestEnvelope>) {
+        let (sender, receiver) = mpsc::channel(MAX_QUEUED_REQUESTS);
         (Self(sender), receiver)
     }
 
-    /// Returns `None` if the driver stopped before it responded. The request may or may not have been committed.
-    /// Dropping the future withdraws the request, unless the driver has already taken it.
-    pub async fn call(&self, request: Request) -> Option<Response> {
+    /// Sends a request and waits for the response.
+    ///
+    /// Returns `None` if the driver stopped before responding, in which case the request may or may not have been
+    /// committed. Dropping the future withdraws the request, unless the driver has already received it.
+    pub async fn call(&self, request: BatchRequest) -> Option<BatchResponse> {
         let (reply, response) = oneshot::channel();
-        self.0.send(Call { request, reply }).await.ok()?;
+        self.0.send(RequestEnvelope { request, reply }).await.ok()?;
         response.await.ok()
     }
 }

@@ -1,9 +1,8 @@
-//! The stored specification of a batch: a heading for listings, and the batch itself. It is written once, before any
-//! task starts.
+//! The stored specification of a batch. It is written once, before any task starts.
 //!
-//! The file is a magic number, whose last byte is the version of the second part, followed by two parts. Each is
-//! preceded by its length (u64, little-endian) and its CRC-32. The batch is JSON; new keys have defaults, so that files
-//! from earlier releases still open.
+//! The file consists of a magic number, a version byte and two sections: a header for listings, and a body with the
+//! batch itself. Each section is prefixed with its length (u64, little-endian) and its CRC-32. The body is JSON. New
+//! keys have defaults, so files from earlier releases remain readable.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -17,212 +16,212 @@ use kernels::mandelbrot::{FORMAT_2, Mandelbrot};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use titan_config::Error;
-use titan_config::paths::named;
-use titan_config::pattern::Pattern;
+use titan_config::paths::error_with_path;
+use titan_config::templates::Template;
 use titan_proto::codec;
-use titan_spec::batch::{Batch, FileMark, Kind, Run};
+use titan_spec::batch::{Batch, BatchFileInfo, BatchKind, RunSpec};
 
-/// Name of the file in a batch's directory.
-pub const FILE: &str = "specification";
-/// First bytes of the file. The version follows.
+pub const SPECIFICATION_FILE: &str = "specification";
+/// The first bytes of the file, followed by the version byte.
 const MAGIC: &[u8] = b"TITANSP";
-/// Version of the part that holds the batch.
-const VERSION: u8 = 2;
-/// Format of the stored batch as a whole, including its task results.
-const FORMAT: u8 = 4;
-/// Bytes before each part, for its length and its CRC-32.
-const FRONT_BYTES: usize = 12;
-/// Longest heading, in bytes.
-const MAX_HEADING_BYTES: usize = 64 << 10;
+/// Version of the body's encoding.
+const BODY_VERSION: u8 = 2;
+/// Format version of the stored batch as a whole, including its task results.
+const BATCH_FORMAT: u8 = 4;
+/// Size of the length and CRC-32 that precede each section.
+const SECTION_PREFIX_BYTES: usize = 12;
+const MAX_HEADER_BYTES: usize = 64 << 10;
 
-/// Short description of a batch, for lists.
+/// A short description of a batch, for listings.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Heading {
-    /// Name of the batch, for people.
+pub struct BatchHeader {
+    /// The batch's display name.
     pub name: String,
-    /// Command that was typed, in one line.
-    pub shown: String,
-    /// Version of the titan that has begun the batch.
+    /// The command that started the batch, on one line.
+    pub command_line: String,
+    /// The Titan version that started the batch.
     pub version: String,
-    /// Time at which the batch was begun, in ms since 1970.
-    pub began_ms: u64,
+    /// When the batch was started, in Unix milliseconds.
+    pub started_at_ms: u64,
 }
 
-/// All that is known of a batch when it begins.
+/// Everything that is known about a batch when it starts.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Specification {
-    pub heading: Heading,
-    /// Random secret that nobody else can guess.
+pub struct BatchSpecification {
+    pub header: BatchHeader,
+    /// The batch's random secret.
     pub secret: u64,
     pub batch: Batch,
 }
 
-/// The second part of the file.
+/// The second section of the file.
 #[derive(Serialize, Deserialize)]
-struct Body<B> {
+struct SpecificationBody<B> {
     /// Absent in format 2.
     format: Option<u8>,
     secret: u64,
     batch: B,
 }
 
-/// The second part of a file that an earlier titan has written.
+/// A specification written by an older Titan release, with its body still encoded.
 #[derive(Debug)]
-pub struct Earlier<'s> {
+pub struct LegacySpecification<'s> {
     pub version: u8,
-    pub heading: Heading,
+    pub header: BatchHeader,
     pub body: &'s [u8],
-    /// The directory of the batch.
-    pub directory: &'s Path,
+    pub batch_dir: &'s Path,
 }
 
-/// Converts what an earlier titan has written.
-pub type Convert<'c> = &'c dyn Fn(&Earlier<'_>) -> Result<Specification, Error>;
+/// Converts a legacy specification to the current format.
+pub type LegacyConverter<'c> = &'c dyn Fn(&LegacySpecification<'_>) -> Result<BatchSpecification, Error>;
 
-/// Refuses what an earlier titan has written.
-///
-/// # Errors
-/// Always.
-pub fn refuse(earlier: &Earlier<'_>) -> Result<Specification, Error> {
-    let problem = format!("the batch was started by an older version of Titan ({})", earlier.heading.version);
-    Err(Error::local(problem).with_hint("resume it from the command line: titan resume"))
+/// A [`LegacyConverter`] that always fails, for callers that cannot convert legacy batches.
+pub fn reject_legacy(legacy: &LegacySpecification<'_>) -> Result<BatchSpecification, Error> {
+    let message = format!("the batch was started by an older version of Titan ({})", legacy.header.version);
+    Err(Error::local(message).with_hint("resume it from the command line: titan resume"))
 }
 
-impl Specification {
-    /// Writes the specification into a batch's directory. It is on the disk when this returns.
-    ///
-    /// # Errors
-    /// If the file can't be written.
-    pub fn write(&self, directory: &Path) -> io::Result<()> {
-        let path = directory.join(FILE);
-        // The file gets its name when it is complete: a batch without it was never begun.
-        let temporary = directory.join(format!("{FILE}.new"));
+impl BatchSpecification {
+    /// Writes the specification to the batch directory and syncs it.
+    pub fn write(&self, batch_dir: &Path) -> io::Result<()> {
+        let path = batch_dir.join(SPECIFICATION_FILE);
+        // Rename the file into place only once it is complete. A directory without this file counts as a batch that
+        // never started.
+        let temp_path = batch_dir.join(format!("{SPECIFICATION_FILE}.new"));
         let write = || {
-            let mut file = File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;
+            let mut file = File::options().write(true).create_new(true).mode(0o600).open(&temp_path)?;
             file.write_all(&self.encode()?)?;
             titan_platform::fs::sync(&file)?;
-            std::fs::rename(&temporary, &path)
+            std::fs::rename(&temp_path, &path)
         };
-        write().map_err(|error| named(&path, &error))
+        write().map_err(|error| error_with_path(&path, &error))
     }
 
     pub(super) fn encode(&self) -> io::Result<Vec<u8>> {
-        let heading = codec::encode(&self.heading).map_err(io::Error::other)?;
-        let body = serde_json::to_vec(&Body { format: Some(FORMAT), secret: self.secret, batch: &self.batch })?;
-        let mut bytes = [MAGIC, &[VERSION]].concat();
-        for part in [heading, body] {
-            bytes.extend((part.len() as u64).to_le_bytes());
-            bytes.extend(crc32fast::hash(&part).to_le_bytes());
-            bytes.extend(part);
+        let header = codec::encode(&self.header).map_err(io::Error::other)?;
+        let body = serde_json::to_vec(&SpecificationBody {
+            format: Some(BATCH_FORMAT),
+            secret: self.secret,
+            batch: &self.batch,
+        })?;
+        let mut bytes = [MAGIC, &[BODY_VERSION]].concat();
+        for section in [header, body] {
+            bytes.extend((section.len() as u64).to_le_bytes());
+            bytes.extend(crc32fast::hash(&section).to_le_bytes());
+            bytes.extend(section);
         }
         Ok(bytes)
     }
 
-    /// Reads the specification of a batch.
-    ///
-    /// # Errors
-    /// If the file can't be read, isn't what was written, or can't be converted.
-    pub(super) fn read(directory: &Path, convert: Convert<'_>) -> Result<Self, Error> {
-        let path = directory.join(FILE);
-        let bytes = std::fs::read(&path).map_err(|error| named(&path, &error))?;
-        let damaged = || {
+    /// Reads the specification of a batch. Fails if the file is unreadable or corrupt, or if `convert` fails.
+    pub(super) fn read(batch_dir: &Path, convert: LegacyConverter<'_>) -> Result<Self, Error> {
+        let path = batch_dir.join(SPECIFICATION_FILE);
+        let bytes = std::fs::read(&path).map_err(|error| error_with_path(&path, &error))?;
+        let corrupt_error = || {
             Error::local(format!(
                 "{}: the file is corrupt or was written by an incompatible version of Titan",
                 path.display()
             ))
         };
-        let (version, heading, body) = parts(&bytes).ok_or_else(damaged)?;
-        if version < VERSION {
-            let mut converted = convert(&Earlier { version, heading, body, directory })?;
+        let (version, header, body) = parse_sections(&bytes).ok_or_else(corrupt_error)?;
+        if version < BODY_VERSION {
+            let mut converted = convert(&LegacySpecification { version, header, body, batch_dir })?;
             migrate_from_format_2(&mut converted.batch);
             return Ok(converted);
         }
-        Self::decode(heading, body).ok_or_else(damaged)
+        Self::decode(header, body).ok_or_else(corrupt_error)
     }
 
-    fn decode(heading: Heading, body: &[u8]) -> Option<Self> {
-        let Body { format, secret, mut batch } = serde_json::from_slice(body).ok()?;
+    fn decode(header: BatchHeader, body: &[u8]) -> Option<Self> {
+        let SpecificationBody { format, secret, mut batch } = serde_json::from_slice(body).ok()?;
         match format {
             None => migrate_from_format_2(&mut batch),
             // Format 4 only adds kinds of log entries.
-            Some(3 | FORMAT) => {}
+            Some(3 | BATCH_FORMAT) => {}
             Some(_) => return None,
         }
-        Some(Self { heading, secret, batch })
+        Some(Self { header, secret, batch })
     }
 
-    /// Reads the specification from the bytes of its file.
-    pub fn of_bytes(bytes: &[u8]) -> Option<Self> {
-        let (_, heading, body) = parts(bytes)?;
-        Self::decode(heading, body)
+    /// Parses the contents of a specification file. Returns `None` if they are corrupt or incompatible.
+    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
+        let (_, header, body) = parse_sections(bytes)?;
+        Self::decode(header, body)
     }
 }
 
-/// Returns the format in which a batch was started, given the bytes of its specification.
-pub fn format_of(bytes: &[u8]) -> Option<u8> {
-    Some(serde_json::from_slice::<Body<IgnoredAny>>(parts(bytes)?.2).ok()?.format.unwrap_or(2))
+/// Returns the format version of a batch, given the contents of its specification file.
+pub fn parse_format(bytes: &[u8]) -> Option<u8> {
+    Some(serde_json::from_slice::<SpecificationBody<IgnoredAny>>(parse_sections(bytes)?.2).ok()?.format.unwrap_or(2))
 }
 
-/// Format 3 changes the arithmetic, defaults and colors of renders, and the frame encoding of videos. Earlier batches keep theirs.
+/// Makes a format 2 batch keep its original rendering behavior. Format 3 changed the arithmetic, defaults and colors of
+/// renders, and the frame encoding of videos.
 fn migrate_from_format_2(batch: &mut Batch) {
     let is_render = |kernel: &str| [Mandelbrot.name(), Zoom.name()].contains(&kernel);
     for job in &mut batch.jobs {
         match &mut job.run {
-            Run::Kernel(run) if is_render(&run.kernel) => {
+            RunSpec::Kernel(run) if is_render(&run.kernel) => {
                 run.options.insert(FORMAT_2.to_owned(), String::new());
             }
-            Run::Kernels { kernel, options } if is_render(kernel) => {
-                options.push((FORMAT_2.to_owned(), Pattern::default()));
+            RunSpec::KernelPerTask { kernel, options } if is_render(kernel) => {
+                options.push((FORMAT_2.to_owned(), Template::default()));
             }
             _ => {}
         }
     }
 }
 
-/// Returns the file that a batch was made of, if it was made of one. `convert` does that for a batch of an earlier titan.
-pub(super) fn file_of(directory: &Path, convert: impl Fn(&[u8]) -> Option<FileMark>) -> Option<FileMark> {
+/// Returns the batch file that the batch was created from, if any. `convert` extracts it from a legacy body.
+pub(super) fn read_batch_file_info(
+    batch_dir: &Path,
+    convert: impl Fn(&[u8]) -> Option<BatchFileInfo>,
+) -> Option<BatchFileInfo> {
     #[derive(Deserialize)]
-    struct Made {
-        kind: Kind,
+    struct BatchKindOnly {
+        kind: BatchKind,
     }
-    let bytes = std::fs::read(directory.join(FILE)).ok()?;
-    let (version, _, body) = parts(&bytes)?;
-    if version < VERSION {
+    let bytes = std::fs::read(batch_dir.join(SPECIFICATION_FILE)).ok()?;
+    let (version, _, body) = parse_sections(&bytes)?;
+    if version < BODY_VERSION {
         return convert(body);
     }
-    match serde_json::from_slice::<Body<Made>>(body).ok()?.batch.kind {
-        Kind::File(mark) => Some(mark),
-        Kind::Kernel | Kind::Command => None,
+    match serde_json::from_slice::<SpecificationBody<BatchKindOnly>>(body).ok()?.batch.kind {
+        BatchKind::File(info) => Some(info),
+        BatchKind::Kernel | BatchKind::Command => None,
     }
 }
 
-/// Returns the version of the file, its heading, and the bytes of its second part.
-fn parts(bytes: &[u8]) -> Option<(u8, Heading, &[u8])> {
+/// Splits a specification file into its version, its decoded header and its encoded body.
+fn parse_sections(bytes: &[u8]) -> Option<(u8, BatchHeader, &[u8])> {
     let (version, rest) = bytes.strip_prefix(MAGIC)?.split_first()?;
-    let (heading, rest) = part(rest)?;
-    let (body, rest) = part(rest)?;
-    let is_known = (1..=VERSION).contains(version) && rest.is_empty();
-    is_known.then(|| Some((*version, codec::decode_long(heading).ok()?, body)))?
+    let (header, rest) = split_section(rest)?;
+    let (body, rest) = split_section(rest)?;
+    let is_valid = (1..=BODY_VERSION).contains(version) && rest.is_empty();
+    is_valid.then(|| Some((*version, codec::decode_large(header).ok()?, body)))?
 }
 
-/// Takes a part off the bytes. Returns it, and the bytes that follow it.
-fn part(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (front, rest) = bytes.split_at_checked(FRONT_BYTES)?;
-    let (length, crc) = front.split_first_chunk::<8>()?;
-    let (part, rest) = rest.split_at_checked(usize::try_from(u64::from_le_bytes(*length)).ok()?)?;
-    (crc32fast::hash(part).to_le_bytes() == *crc).then_some((part, rest))
+/// Splits off the first section and verifies its checksum. Returns the section and the remaining bytes.
+fn split_section(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (prefix, rest) = bytes.split_at_checked(SECTION_PREFIX_BYTES)?;
+    let (length, crc) = prefix.split_first_chunk::<8>()?;
+    let (section, rest) = rest.split_at_checked(usize::try_from(u64::from_le_bytes(*length)).ok()?)?;
+    (crc32fast::hash(section).to_le_bytes() == *crc).then_some((section, rest))
 }
 
-impl Heading {
-    /// Returns the time at which a batch's heading was written, and the heading, if it can be read. None: there is no
-    /// specification.
-    pub(super) fn read(directory: &Path) -> Option<(SystemTime, Option<Self>)> {
-        let file = File::open(directory.join(FILE)).ok()?;
-        let written = file.metadata().ok()?.modified().ok()?;
+impl BatchHeader {
+    /// Returns the modification time of a batch's specification file, and the header if it is readable. Returns `None`
+    /// if the file does not exist.
+    pub(super) fn read(batch_dir: &Path) -> Option<(SystemTime, Option<Self>)> {
+        let file = File::open(batch_dir.join(SPECIFICATION_FILE)).ok()?;
+        let modified = file.metadata().ok()?.modified().ok()?;
         let mut bytes = Vec::new();
-        let read = file.take((MAGIC.len() + 1 + FRONT_BYTES + MAX_HEADING_BYTES) as u64).read_to_end(&mut bytes);
-        let heading = read.ok().and_then(|_| codec::decode_long(part(bytes.strip_prefix(MAGIC)?.get(1..)?)?.0).ok());
-        Some((written, heading))
+        let read_result =
+            file.take((MAGIC.len() + 1 + SECTION_PREFIX_BYTES + MAX_HEADER_BYTES) as u64).read_to_end(&mut bytes);
+        let header = read_result
+            .ok()
+            .and_then(|_| codec::decode_large(split_section(bytes.strip_prefix(MAGIC)?.get(1..)?)?.0).ok());
+        Some((modified, header))
     }
 }
 
@@ -231,37 +230,41 @@ mod tests {
     use super::*;
     use titan_spec::batch::Job;
 
-    fn specification(word: &[u8]) -> Specification {
-        let job = Job { run: Run::Command(vec![word.into()]), ..Job::default() };
-        Specification {
-            heading: Heading { name: "film".into(), shown: "titan batch film.toml".into(), ..Heading::default() },
+    fn specification_with_arg(arg: &[u8]) -> BatchSpecification {
+        let job = Job { run: RunSpec::Command(vec![arg.into()]), ..Job::default() };
+        BatchSpecification {
+            header: BatchHeader {
+                name: "film".into(),
+                command_line: "titan batch film.toml".into(),
+                ..BatchHeader::default()
+            },
             secret: u64::MAX,
             batch: Batch { jobs: vec![job], ..Batch::default() },
         }
     }
 
     #[test]
-    fn what_was_written_is_read_however_long_it_is() {
-        let folder = tempfile::tempdir().unwrap();
-        let long = specification(&vec![0xff; 2 << 20]);
-        long.write(folder.path()).unwrap();
-        assert_eq!(Specification::read(folder.path(), &refuse).unwrap(), long);
-        let (_, heading) = Heading::read(folder.path()).unwrap();
-        assert_eq!(heading, Some(long.heading));
-        assert!(Heading::read(&folder.path().join("none")).is_none());
+    fn large_specification_round_trips() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let large = specification_with_arg(&vec![0xff; 2 << 20]);
+        large.write(temp_dir.path()).unwrap();
+        assert_eq!(BatchSpecification::read(temp_dir.path(), &reject_legacy).unwrap(), large);
+        let (_, header) = BatchHeader::read(temp_dir.path()).unwrap();
+        assert_eq!(header, Some(large.header));
+        assert!(BatchHeader::read(&temp_dir.path().join("none")).is_none());
     }
 
     #[test]
-    fn a_specification_that_is_cut_or_changed_is_none() {
-        let small = specification(b"echo");
-        let whole = small.encode().unwrap();
-        assert_eq!(Specification::of_bytes(&whole), Some(small));
-        for place in 0..whole.len() {
-            assert_eq!(Specification::of_bytes(&whole[..place]), None, "cut at {place}");
+    fn truncated_or_corrupt_specification_is_rejected() {
+        let small = specification_with_arg(b"echo");
+        let encoded = small.encode().unwrap();
+        assert_eq!(BatchSpecification::from_bytes(&encoded), Some(small));
+        for offset in 0..encoded.len() {
+            assert_eq!(BatchSpecification::from_bytes(&encoded[..offset]), None, "truncated at {offset}");
             for bit in 0..8 {
-                let mut damaged = whole.clone();
-                damaged[place] ^= 1 << bit;
-                assert_eq!(Specification::of_bytes(&damaged), None, "bit {bit} of {place}");
+                let mut corrupt = encoded.clone();
+                corrupt[offset] ^= 1 << bit;
+                assert_eq!(BatchSpecification::from_bytes(&corrupt), None, "bit {bit} of {offset}");
             }
         }
     }

@@ -1,61 +1,69 @@
-//! Bytes exchanged with each host, according to a batch's journal.
+//! Sums the bytes exchanged with each host, from a batch's journal.
 
 use titan_collections::SortedMap;
-use titan_manager::Record;
-use titan_manager::journal::{Aside, Entry, Traffic};
+use titan_manager::ManagerRecord;
+use titan_manager::journal::{HostTraffic, JournalEntry, TimelineEvent};
 
+/// Traffic totals, keyed by host ID.
 #[derive(Debug, Default)]
-pub struct Traffics {
-    counted: SortedMap<u32, Traffic>,
-    /// Bytes of the results of COMPLETED tasks.
-    results: SortedMap<u32, u64>,
+pub struct TrafficTotals {
+    recorded_traffic: SortedMap<u32, HostTraffic>,
+    /// Total size of the results of the tasks that completed on each host.
+    result_bytes: SortedMap<u32, u64>,
 }
 
-impl Traffics {
-    pub fn add(&mut self, entry: &Entry) {
+impl TrafficTotals {
+    pub fn add(&mut self, entry: &JournalEntry) {
         match entry {
-            Entry::Aside { aside: Aside::Moved { host, traffic }, .. } => {
-                *self.counted.entry(host.0).or_default() += *traffic;
+            JournalEntry::Timeline { event: TimelineEvent::BytesTransferred { host, traffic }, .. } => {
+                *self.recorded_traffic.entry(host.0).or_default() += *traffic;
             }
-            Entry::Manager { record: Record::Ended { end, summary: Some(summary) }, .. } => {
-                if let Some(host) = end.host {
-                    *self.results.entry(host.0).or_default() += summary.bytes;
+            JournalEntry::Manager {
+                record: ManagerRecord::TaskFinished { outcome, summary: Some(summary) }, ..
+            } => {
+                if let Some(host) = outcome.host {
+                    *self.result_bytes.entry(host.0).or_default() += summary.bytes;
                 }
             }
             _ => {}
         }
     }
 
-    /// Returns the bytes that went to a host. None: titan 0.1.0 ran the batch, and didn't count them.
+    /// Returns the bytes sent to a host, or `None` if the journal has no traffic entries. Titan 0.1.0 did not write
+    /// any.
     pub fn sent_bytes(&self, host: u32) -> Option<u64> {
-        (!self.counted.is_empty()).then(|| self.counted.get(&host).map_or(0, |traffic| traffic.sent_bytes))
+        (!self.recorded_traffic.is_empty())
+            .then(|| self.recorded_traffic.get(&host).map_or(0, |traffic| traffic.sent_bytes))
     }
 
-    /// Returns the bytes that came from a host: at least its results, also if nobody counted or a titan was killed before it noted the last.
+    /// Returns the bytes received from a host.
+    ///
+    /// The total size of the host's results is a lower bound. It applies if traffic was not recorded, or if the process
+    /// was killed before it recorded the latest traffic.
     pub fn received_bytes(&self, host: u32) -> u64 {
-        let counted = self.counted.get(&host).map_or(0, |traffic| traffic.received_bytes);
-        counted.max(self.results.get(&host).copied().unwrap_or(0))
+        let recorded_bytes = self.recorded_traffic.get(&host).map_or(0, |traffic| traffic.received_bytes);
+        recorded_bytes.max(self.result_bytes.get(&host).copied().unwrap_or(0))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use titan_manager::HostId;
-    use titan_manager::journal::Traffic;
+    use titan_manager::journal::HostTraffic;
 
     use super::*;
 
     #[test]
-    fn what_went_to_hosts_is_unknown_only_where_nobody_counted() {
-        let mut traffics = Traffics::default();
-        assert_eq!((traffics.sent_bytes(0), traffics.received_bytes(0)), (None, 0));
+    fn sent_bytes_are_unknown_only_without_traffic_entries() {
+        let mut totals = TrafficTotals::default();
+        assert_eq!((totals.sent_bytes(0), totals.received_bytes(0)), (None, 0));
         for sent_bytes in [5, 7] {
-            let traffic = Traffic { sent_bytes, received_bytes: 1 };
-            traffics.add(&Entry::Aside { aside: Aside::Moved { host: HostId(1), traffic }, at_ms: 0 });
+            let traffic = HostTraffic { sent_bytes, received_bytes: 1 };
+            totals.add(&JournalEntry::Timeline {
+                event: TimelineEvent::BytesTransferred { host: HostId(1), traffic },
+                at_ms: 0,
+            });
         }
-        assert_eq!(
-            (traffics.sent_bytes(0), traffics.sent_bytes(1), traffics.received_bytes(1)),
-            (Some(0), Some(12), 2)
-        );
+        assert_eq!((totals.sent_bytes(0), totals.sent_bytes(1), totals.received_bytes(1)), (Some(0), Some(12), 2));
     }
 }

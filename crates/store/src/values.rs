@@ -1,4 +1,4 @@
-//! Reads the values of a job from its lists, one of which may be the batch's saved pipe.
+//! Reads a job's values from its sources, one of which may be the batch's saved pipe.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Cursor, Read};
@@ -7,128 +7,149 @@ use std::path::Path;
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 use titan_config::text::printable;
-use titan_config::values::columns::Columns;
-use titan_config::values::combine::{Opened, Rows, Tasks, Values, combine};
-use titan_config::values::records::Skip;
-use titan_config::values::split::Chunk;
-use titan_config::values::{ValuesError, Warn};
-use titan_config::{Error, saved};
-use titan_spec::batch::{Lists, Source, SourceKind};
+use titan_config::values::columns::ColumnFormat;
+use titan_config::values::combine::{OpenedSource, TaskInputs, ValueRow, ValueRows, combine};
+use titan_config::values::records::SkipRead;
+use titan_config::values::split::InputChunk;
+use titan_config::values::{ValuesError, WarningHandler};
+use titan_config::{Error, encoding};
+use titan_spec::batch::{ListSource, ListSourceKind, ValueLists};
 use titan_spec::paths::UnreadableInput;
 
-use crate::intake::{Framing, Intake};
+use crate::saved_pipe::{PipeFraming, SavedPipe};
 
-/// Opens all sources. `intake` is the pipe among them.
+/// Opens all value sources and combines them into task inputs. `saved_pipe` backs the pipe source, if there is one.
 ///
-/// # Errors
-/// A source can't be read, or the sources don't go together.
-pub fn open(lists: &Lists, folder: &Path, intake: Option<&Intake>, warn: &Warn) -> Result<Tasks, Error> {
-    if lists.splitting.is_some() {
-        let values = chunks(lists, folder, intake, None)?;
-        return Ok(Tasks { total: None, width: Some(0), headers: Vec::new(), problem: None, values });
+/// Fails if a source is unreadable or the sources cannot be combined.
+pub fn open(
+    lists: &ValueLists,
+    base_dir: &Path,
+    saved_pipe: Option<&SavedPipe>,
+    warn: &WarningHandler,
+) -> Result<TaskInputs, Error> {
+    if lists.split_rules.is_some() {
+        let values = read_chunks(lists, base_dir, saved_pipe, None)?;
+        return Ok(TaskInputs {
+            task_count: None,
+            values_per_task: Some(0),
+            headers: Vec::new(),
+            early_error: None,
+            values,
+        });
     }
-    let open = |source: &Source| Ok((open_one(lists, &source.kind, folder, intake)?, source.is_linked));
-    let opened = lists.sources.iter().map(open).collect::<Result<_, Error>>()?;
-    let mut tasks = combine(opened, &lists.reading, warn)?;
-    if let Some(separator) = lists.earlier.as_ref().and_then(|earlier| earlier.separator.clone()) {
-        let columns = Columns::text(separator);
-        let split = move |values: Values| values.iter().flat_map(|value| columns.split(value)).collect();
+    let open_with_link_flag =
+        |source: &ListSource| Ok((open_source(lists, &source.kind, base_dir, saved_pipe)?, source.is_linked));
+    let sources = lists.sources.iter().map(open_with_link_flag).collect::<Result<_, Error>>()?;
+    let mut tasks = combine(sources, &lists.read_options, warn)?;
+    if let Some(separator) = lists.legacy_options.as_ref().and_then(|legacy| legacy.separator.clone()) {
+        let columns = ColumnFormat::literal(separator);
+        let split = move |values: ValueRow| values.iter().flat_map(|value| columns.split(value)).collect();
         tasks.values = Box::new(tasks.values.map(move |values| values.map(&split)));
     }
-    if let Some(seed) = lists.shuffle.filter(|_| tasks.problem.is_none()) {
+    if let Some(seed) = lists.shuffle_seed.filter(|_| tasks.early_error.is_none()) {
         let values = shuffled(tasks.values, seed)?;
-        tasks.total = Some(values.len() as u64);
+        tasks.task_count = Some(values.len() as u64);
         tasks.values = Box::new(values.into_iter().map(Ok));
     }
-    Ok(lists.packed(tasks))
+    Ok(lists.apply_packing(tasks))
 }
 
-/// Returns how the pipe among the sources is saved.
-pub fn framing(lists: &Lists) -> Framing {
-    match &lists.splitting {
-        Some(splitting) => Framing::Chunks { final_byte: splitting.final_byte() },
-        None => Framing::Lines { end: lists.reading.end.last_byte() },
+/// Returns the framing with which the pipe source is saved.
+pub fn pipe_framing(lists: &ValueLists) -> PipeFraming {
+    match &lists.split_rules {
+        Some(split_rules) => PipeFraming::Chunks { final_byte: split_rules.terminator_byte() },
+        None => PipeFraming::Lines { terminator: lists.read_options.delimiter.last_byte() },
     }
 }
 
-/// Returns the chunks of a split source that come after the given one.
-pub fn chunks(lists: &Lists, folder: &Path, intake: Option<&Intake>, after: Option<Chunk>) -> Result<Rows, Error> {
+/// Splits the source into chunks, resuming after the chunk `after` if it is given.
+pub fn read_chunks(
+    lists: &ValueLists,
+    base_dir: &Path,
+    saved_pipe: Option<&SavedPipe>,
+    after: Option<InputChunk>,
+) -> Result<ValueRows, Error> {
     let source = lists.sources.first().map(|source| &source.kind);
-    let (splitting, name, input): (_, _, Box<dyn Skip + Send>) = match (&lists.splitting, source, intake) {
-        (Some(splitting), Some(SourceKind::Pipe { name }), Some(intake)) => {
-            (splitting, name.clone(), Box::new(intake.reader()))
+    let (split_rules, name, input): (_, _, Box<dyn SkipRead + Send>) = match (&lists.split_rules, source, saved_pipe) {
+        (Some(split_rules), Some(ListSourceKind::Pipe { name }), Some(saved_pipe)) => {
+            (split_rules, name.clone(), Box::new(saved_pipe.reader()))
         }
-        (Some(splitting), Some(SourceKind::File(path)), _) => {
+        (Some(split_rules), Some(ListSourceKind::File(path)), _) => {
             let file =
-                File::open(folder.join(path)).map_err(|source| UnreadableInput { path: path.clone(), source })?;
-            (splitting, printable(&path.to_string_lossy()), Box::new(file))
+                File::open(base_dir.join(path)).map_err(|source| UnreadableInput { path: path.clone(), source })?;
+            (split_rules, printable(&path.to_string_lossy()), Box::new(file))
         }
         _ => return Err(Error::usage("the saved input of the batch is missing")),
     };
-    let intake = intake.cloned();
-    Ok(Box::new(splitting.chunks(input, after).map(move |chunk| {
+    let saved_pipe = saved_pipe.cloned();
+    Ok(Box::new(split_rules.chunks(input, after).map(move |chunk| {
         let chunk = chunk.map_err(|source| ValuesError::Split { name: name.clone(), source })?;
-        intake.iter().for_each(|intake| intake.retain(&chunk));
+        saved_pipe.iter().for_each(|saved_pipe| saved_pipe.retain(&chunk));
         Ok(chunk.to_values())
     })))
 }
 
-fn open_one(lists: &Lists, kind: &SourceKind, folder: &Path, intake: Option<&Intake>) -> Result<Opened, Error> {
+fn open_source(
+    lists: &ValueLists,
+    kind: &ListSourceKind,
+    base_dir: &Path,
+    saved_pipe: Option<&SavedPipe>,
+) -> Result<OpenedSource, Error> {
     let (name, is_file, reader): (String, bool, Box<dyn BufRead + Send>) = match kind {
-        SourceKind::Values(values) => return Ok(Opened::Known(values.clone())),
-        SourceKind::File(path) => {
-            let reader = open_file(folder, path).map_err(|error| unread(&path.display().to_string(), &error))?;
+        ListSourceKind::Values(values) => return Ok(OpenedSource::Literal(values.clone())),
+        ListSourceKind::File(path) => {
+            let reader = open_file(base_dir, path).map_err(|error| read_error(&path.display().to_string(), &error))?;
             (printable(&path.to_string_lossy()), true, Box::new(reader))
         }
-        SourceKind::Text { name, text } => (name.clone(), false, Box::new(Cursor::new(text.clone()))),
-        SourceKind::Pipe { name } => match intake {
-            Some(intake) => (name.clone(), false, Box::new(BufReader::new(intake.reader()))),
-            None => (name.clone(), false, Box::new(BufReader::new(Gone))),
+        ListSourceKind::Text { name, text } => (name.clone(), false, Box::new(Cursor::new(text.clone()))),
+        ListSourceKind::Pipe { name } => match saved_pipe {
+            Some(saved_pipe) => (name.clone(), false, Box::new(BufReader::new(saved_pipe.reader()))),
+            None => (name.clone(), false, Box::new(BufReader::new(UnsavedPipe))),
         },
     };
-    let reader = if lists.earlier.is_some() { reader } else { Box::new(saved::Reader::new(reader)) };
-    Ok(Opened::Lines { name, reader, is_file })
+    let reader = if lists.legacy_options.is_some() { reader } else { Box::new(encoding::BomReader::new(reader)) };
+    Ok(OpenedSource::Reader { name, reader, is_file })
 }
 
-fn open_file(folder: &Path, path: &Path) -> io::Result<BufReader<File>> {
-    let file = File::open(folder.join(path))?;
-    match file.metadata().is_ok_and(|data| data.is_dir()) {
+fn open_file(base_dir: &Path, path: &Path) -> io::Result<BufReader<File>> {
+    let file = File::open(base_dir.join(path))?;
+    match file.metadata().is_ok_and(|metadata| metadata.is_dir()) {
         true => Err(io::ErrorKind::IsADirectory.into()),
         false => Ok(BufReader::new(file)),
     }
 }
 
-/// Makes the error for a source that can't be read.
-pub fn unread(name: &str, error: &io::Error) -> Error {
-    let problem = Error::usage(format!("cannot read values from {name}: {error}"));
+/// Builds the error for a source that cannot be read.
+pub fn read_error(name: &str, error: &io::Error) -> Error {
+    let usage_error = Error::usage(format!("cannot read values from {name}: {error}"));
     match error.kind() {
         io::ErrorKind::NotFound => {
-            problem.with_hint("use ':::' before literal values and '::::' before files that contain values")
+            usage_error.with_hint("use ':::' before literal values and '::::' before files that contain values")
         }
-        _ => problem,
+        _ => usage_error,
     }
 }
 
-/// Stands for the rest of a pipe that was read and not kept. Reading it is an error.
-struct Gone;
+/// Placeholder for a pipe whose input was not saved. Every read fails.
+struct UnsavedPipe;
 
-impl Read for Gone {
+impl Read for UnsavedPipe {
     fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
-        let problem = "an older version of Titan read only part of the input and did not save the rest; run the \
+        let message = "an older version of Titan read only part of the input and did not save the rest; run the \
              remaining values as a new batch";
-        Err(io::Error::other(problem))
+        Err(io::Error::other(message))
     }
 }
 
-/// The order for a seed must never change, because a resumed batch shuffles its values again.
-fn shuffled(values: Rows, seed: u64) -> Result<Vec<Values>, Error> {
-    let mut all = values.collect::<Result<Vec<_>, _>>()?;
-    let mut random = SplitMix64::seed_from_u64(seed);
-    for last in (1..all.len()).rev() {
-        let other = random.next_u64() % (last as u64 + 1);
-        all.swap(last, other as usize);
+/// Shuffles the rows. The order for a given seed must never change, because a resumed batch shuffles its values again.
+fn shuffled(values: ValueRows, seed: u64) -> Result<Vec<ValueRow>, Error> {
+    let mut rows = values.collect::<Result<Vec<_>, _>>()?;
+    let mut rng = SplitMix64::seed_from_u64(seed);
+    for last in (1..rows.len()).rev() {
+        let other = rng.next_u64() % (last as u64 + 1);
+        rows.swap(last, other as usize);
     }
-    Ok(all)
+    Ok(rows)
 }
 
 #[cfg(test)]
@@ -136,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_gives_the_order_of_earlier_releases() {
+    fn shuffle_order_is_stable_across_releases() {
         for (seed, order) in [(0, b"6329814705"), (42, b"0958647213"), (u64::MAX, b"3427508196")] {
             let digits = (b'0'..=b'9').map(|digit| Ok(vec![vec![digit]]));
             assert_eq!(shuffled(Box::new(digits), seed).unwrap().concat().concat(), order);

@@ -1,7 +1,8 @@
-//! The versions of files that tasks may still need: those that are no longer in the project, and copies of small ones,
-//! which the user may edit.
+//! Stores file versions that tasks may still need: files that are no longer in the project, and copies of small files
+//! that the user might edit.
 //!
-//! They are in the batch directory, named by hash as in a host cache. A symlink is stored as a file with its target.
+//! Versions live in the batch directory and are named by content hash, as in a host cache. A symlink is stored as a
+//! regular file that contains its target.
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
@@ -11,27 +12,28 @@ use std::sync::Arc;
 
 use sha2::{Digest, Sha256};
 use titan_agent::files::blob_path;
-use titan_config::paths::{folder_of, named};
-use titan_manager::journal::Attributes;
-use titan_proto::files::{BlobId, time_of};
+use titan_config::paths::{error_with_path, parent_dir};
+use titan_manager::journal::FileAttributes;
+use titan_proto::files::{BlobId, time_from_unix_nanos};
 use titan_proto::id::TaskId;
-use titan_spec::paths::bytes_of;
+use titan_spec::paths::path_to_bytes;
 
-use crate::hash::{hash_of, symlink_content};
+use crate::hash::{hash_file, symlink_content};
 
-/// Subdirectory of the batch directory.
-pub const DIRECTORY: &str = "versions";
-/// Maximum size of the versions that outlast their batch, for `--reuse`.
+/// Subdirectory of the batch directory that holds the stored versions.
+pub const VERSIONS_DIR: &str = "versions";
+/// Maximum total size of the versions that are retained for `--reuse` after the batch finishes.
 const MAX_RETAINED_BYTES: u64 = 16 << 20;
-/// Size that each version counts for at least.
+/// Smaller files are counted as this size when a size limit is enforced.
 pub const MIN_FILE_BYTES: u64 = 4 << 10;
 
+/// A content-addressed store of file versions in a batch directory.
 #[derive(Debug, Clone)]
 pub struct VersionStore(Arc<Path>);
 
 impl VersionStore {
-    pub fn of_batch(directory: &Path) -> Self {
-        Self(directory.join(DIRECTORY).into())
+    pub fn new(batch_dir: &Path) -> Self {
+        Self(batch_dir.join(VERSIONS_DIR).into())
     }
 
     pub fn directory(&self) -> &Path {
@@ -42,92 +44,95 @@ impl VersionStore {
         blob_path(&self.0, blob)
     }
 
-    /// Stores a file that is about to be replaced or removed, or a symlink. Returns the path to sync.
+    /// Stores a file or symlink that is about to be replaced or removed. Returns the stored path, which the caller must
+    /// sync.
     pub fn add(&self, blob: BlobId, from: &Path) -> io::Result<PathBuf> {
         let to = self.path(blob);
         match fs::read_link(from) {
-            Ok(target) => create(&to, |partial| fs::write(partial, bytes_of(&target))),
-            Err(_) => preserve(from, &to),
+            Ok(target) => create_atomically(&to, |temp_path| fs::write(temp_path, path_to_bytes(&target))),
+            Err(_) => link_or_copy(from, &to),
         }
         .map(|()| to)
     }
 
-    /// Like [`Self::add`], but fails if that would take a copy.
+    /// Like [`Self::add`], but fails instead of copying if a hard link is not possible.
     pub fn link(&self, blob: BlobId, from: &Path) -> io::Result<PathBuf> {
         let to = self.path(blob);
-        create(&to, |partial| fs::hard_link(from, partial)).map(|()| to)
+        create_atomically(&to, |temp_path| fs::hard_link(from, temp_path)).map(|()| to)
     }
 
-    /// Stores a copy of a file that stays in the project. It is not synced; see [`Self::remove_damaged`].
+    /// Stores a copy of a file that stays in the project. The copy is not synced; see [`Self::remove_corrupt`].
     pub fn add_copy(&self, blob: BlobId, from: &Path) -> io::Result<()> {
-        create(&self.path(blob), |partial| copy_unsynced(from, partial).map(drop))
+        create_atomically(&self.path(blob), |temp_path| copy_unsynced(from, temp_path).map(drop))
     }
 
-    /// Makes successors get what the project has at a path, instead of a task's version. The stored copy stays, since
-    /// other paths may share it.
+    /// Marks a task's version of `path` as outdated, so that dependent tasks get the project's current file instead.
+    /// The stored copy is not removed, because other paths may share it.
     pub fn mark_outdated(&self, task: TaskId, path: &[u8]) -> io::Result<()> {
         let (marker, content) = self.outdated_marker(task, path);
-        create(&marker, |partial| fs::write(partial, content))
+        create_atomically(&marker, |temp_path| fs::write(temp_path, content))
     }
 
     pub fn is_outdated(&self, task: TaskId, path: &[u8]) -> bool {
         self.outdated_marker(task, path).0.exists()
     }
 
-    /// Returns the path and the content of a marker. It is named by its hash, like every file in the store.
+    /// Returns the path and contents of the marker for an outdated version. Like every file in the store, the marker is
+    /// named by its hash.
     fn outdated_marker(&self, task: TaskId, path: &[u8]) -> (PathBuf, Vec<u8>) {
         let content = [format!("outdated\0{task}\0").as_bytes(), path].concat();
         (self.path(BlobId(Sha256::digest(&content).into())), content)
     }
 
     fn files(&self) -> impl Iterator<Item = PathBuf> {
-        let children = |directory: &Path| fs::read_dir(directory).into_iter().flatten().flatten().map(|it| it.path());
-        children(&self.0).flat_map(move |below| children(&below))
+        let children = |dir: &Path| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+        children(&self.0).flat_map(move |subdir| children(&subdir))
     }
 
-    /// Deletes the copies that a power failure has left incomplete.
-    pub fn remove_damaged(&self) {
+    /// Deletes files whose contents do not match their hash, such as copies truncated by a power failure.
+    pub fn remove_corrupt(&self) {
         for path in self.files() {
-            let is_named = |blob: Option<BlobId>| blob.is_some_and(|blob| self.path(blob) == path);
-            let as_symlink = || symlink_content(&fs::read(&path).ok()?).blob();
-            if !is_named(hash_of(&path).ok()) && !is_named(as_symlink()) {
+            let matches_name = |blob: Option<BlobId>| blob.is_some_and(|blob| self.path(blob) == path);
+            let symlink_hash = || symlink_content(&fs::read(&path).ok()?).blob();
+            if !matches_name(hash_file(&path).ok()) && !matches_name(symlink_hash()) {
                 let _ = fs::remove_file(&path);
             }
         }
     }
 
-    /// Deletes all but the smallest versions, once no task of the batch will run again.
+    /// Deletes the largest versions until the rest fit in [`MAX_RETAINED_BYTES`]. Called once no task of the batch can
+    /// run again.
     pub(crate) fn trim(&self) {
         let size = |path: &Path| fs::metadata(path).map_or(0, |metadata| metadata.len()).max(MIN_FILE_BYTES);
         let mut files: Vec<(u64, PathBuf)> = self.files().map(|path| (size(&path), path)).collect();
         titan_collections::sort(&mut files);
-        let mut total = 0;
+        let mut total_bytes = 0;
         for (bytes, path) in files {
-            total += bytes;
-            if total > MAX_RETAINED_BYTES {
+            total_bytes += bytes;
+            if total_bytes > MAX_RETAINED_BYTES {
                 let _ = fs::remove_file(path);
             }
         }
     }
 }
 
-/// Gives a file or symlink a second name, or copies it if that is on another file system.
-pub fn preserve(from: &Path, to: &Path) -> io::Result<()> {
-    create(to, |partial| match fs::read_link(from) {
-        Ok(target) => symlink(target, partial),
-        Err(_) => fs::hard_link(from, partial).or_else(|_| copy(from, partial)),
+/// Hard-links a file to `to`, or copies it if `to` is on another file system. A symlink is recreated.
+pub fn link_or_copy(from: &Path, to: &Path) -> io::Result<()> {
+    create_atomically(to, |temp_path| match fs::read_link(from) {
+        Ok(target) => symlink(target, temp_path),
+        Err(_) => fs::hard_link(from, temp_path).or_else(|_| copy_synced(from, temp_path)),
     })
 }
 
 /// Copies a file with its permissions and its modification time, and syncs the copy.
-pub fn copy(from: &Path, to: &Path) -> io::Result<()> {
+pub fn copy_synced(from: &Path, to: &Path) -> io::Result<()> {
     titan_platform::fs::sync(&copy_unsynced(from, to)?)
 }
 
-/// Copies a stored version back, with the attributes that it had.
-pub fn restore(from: &Path, to: &Path, Attributes { mode, mtime_ns }: Attributes) -> io::Result<()> {
+/// Copies a stored version to `to`, and restores its permissions and modification time.
+pub fn restore(from: &Path, to: &Path, FileAttributes { mode, mtime_ns }: FileAttributes) -> io::Result<()> {
     let copy = copy_unsynced(from, to)?;
-    copy.set_modified(time_of(mtime_ns))?;
+    copy.set_modified(time_from_unix_nanos(mtime_ns))?;
     copy.set_permissions(Permissions::from_mode(mode))
 }
 
@@ -139,15 +144,16 @@ fn copy_unsynced(from: &Path, to: &Path) -> io::Result<File> {
 }
 
 /// Creates `path` atomically, unless it exists.
-fn create(path: &Path, write: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
+fn create_atomically(path: &Path, write: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
     if path.symlink_metadata().is_ok() {
         return Ok(());
     }
-    let partial = path.with_file_name(".titan-partial");
-    let _ = fs::remove_file(&partial);
-    let created = DirBuilder::new().recursive(true).mode(0o700).create(folder_of(path)).and_then(|()| write(&partial));
-    created.and_then(|()| fs::rename(&partial, path)).map_err(|error| {
-        let _ = fs::remove_file(&partial);
-        named(path, &error)
+    let temp_path = path.with_file_name(".titan-partial");
+    let _ = fs::remove_file(&temp_path);
+    let result =
+        DirBuilder::new().recursive(true).mode(0o700).create(parent_dir(path)).and_then(|()| write(&temp_path));
+    result.and_then(|()| fs::rename(&temp_path, path)).map_err(|error| {
+        let _ = fs::remove_file(&temp_path);
+        error_with_path(path, &error)
     })
 }

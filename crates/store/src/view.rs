@@ -1,46 +1,46 @@
-//! A read-only view of a batch's status for other processes: from the live snapshot if the batch is running, otherwise
-//! from the journal.
+//! A read-only view of a batch's status, for other processes. The status comes from the progress snapshot if the batch
+//! is running, and from the journal otherwise.
 
 use std::fs;
 use std::path::Path;
 
 use titan_collections::SortedMap;
 use titan_config::Error;
-use titan_config::paths::named;
-use titan_config::text::{counted, printable};
-use titan_manager::journal::past::PastEnd;
-use titan_manager::journal::{self, Entry, JobName, Past, Traffic};
-use titan_manager::{Control, HostId, Lifecycle, Record, TaskEnd};
+use titan_config::paths::error_with_path;
+use titan_config::text::{pluralize, printable};
+use titan_manager::journal::recovered::ManagerExit;
+use titan_manager::journal::{self, HostTraffic, JobName, JournalEntry, RecoveredState};
+use titan_manager::{ControlCommand, HostId, ManagerRecord, TaskLifecycle, TaskOutcome};
 use titan_proto::id::{JobId, TaskId};
 
-use super::Stored;
-use super::detached::Detached;
-use super::ended::{BatchState, EndMark};
-use super::live::{Live, LiveFailure, LiveWorker};
-use super::lock::Holder;
-use super::owner::Owner;
-use super::traffic::Traffics;
+use super::StoredBatch;
+use super::detached::DetachRecord;
+use super::end_marker::{BatchLifecycle, EndMarker};
+use super::lock::LockHolder;
+use super::owner::BatchOwner;
+use super::progress::{BatchProgress, FailureSummary, WorkerProgress};
+use super::traffic::TrafficTotals;
 
-/// Most tasks that are named for one kind of failure.
-const MAX_FAILED: usize = 10;
+/// Maximum number of tasks that are listed per failure reason.
+const MAX_LISTED_FAILURES: usize = 10;
 
-/// State and progress of a batch.
+/// The state and progress of a batch.
 #[derive(Debug)]
-pub struct View {
-    pub state: BatchState,
-    /// The titan that works on the batch.
-    pub holder: Option<Holder>,
-    /// Hosts that run the batch and keep its results.
-    pub managers: Vec<String>,
-    /// End of the work of the batch's last titan.
-    pub end: Option<PastEnd>,
-    pub live: Live,
+pub struct BatchView {
+    pub state: BatchLifecycle,
+    /// The local process that is running the batch.
+    pub holder: Option<LockHolder>,
+    /// The hosts that run the manager replicas and store the results, if the batch is detached.
+    pub manager_hosts: Vec<String>,
+    /// How the batch's last manager exited.
+    pub last_exit: Option<ManagerExit>,
+    pub progress: BatchProgress,
 }
 
-/// Numbers of a batch's state and progress, without details.
+/// A batch's state and task counts, without further details.
 #[derive(Debug)]
-pub struct Brief {
-    pub state: BatchState,
+pub struct BatchOverview {
+    pub state: BatchLifecycle,
     pub completed: u64,
     pub failed: u64,
     pub total: u64,
@@ -48,266 +48,306 @@ pub struct Brief {
     pub exit_code: Option<u8>,
 }
 
-impl View {
-    /// Describes a batch from local files alone. For a detached batch, that is the status its hosts last reported.
-    pub fn of(batch: &Stored) -> Result<Self, Error> {
-        let owner = Owner::of(&batch.path);
-        if let Owner::Hosts(detached) = &owner {
-            let status = match Detached::cached_status(&batch.path) {
+impl BatchView {
+    /// Loads the view from local files only. For a detached batch, this uses the status that its hosts last reported.
+    pub fn load(batch: &StoredBatch) -> Result<Self, Error> {
+        let owner = BatchOwner::detect(&batch.path);
+        if let BatchOwner::Hosts(record) = &owner {
+            let status = match DetachRecord::cached_status(&batch.path) {
                 Some(status) => status,
-                None => Live { workers: Vec::new(), ..Self::noted(batch, None)?.live },
+                None => BatchProgress { workers: Vec::new(), ..Self::from_journal(batch, None)?.progress },
             };
-            return Ok(Self::detached(detached, status));
+            return Ok(Self::from_remote(record, status));
         }
-        match (owner.process().cloned(), Live::read(&batch.path)) {
-            (holder @ Some(_), Some(live)) => {
-                Ok(Self { state: BatchState::Running, holder, managers: Vec::new(), end: None, live })
-            }
-            (holder, _) => Self::noted(batch, holder),
+        match (owner.process().cloned(), BatchProgress::read(&batch.path)) {
+            (holder @ Some(_), Some(progress)) => Ok(Self {
+                state: BatchLifecycle::Running,
+                holder,
+                manager_hosts: Vec::new(),
+                last_exit: None,
+                progress,
+            }),
+            (holder, _) => Self::from_journal(batch, holder),
         }
     }
 
-    /// Describes a batch from the status that its hosts have reported.
-    pub fn detached(detached: &Detached, live: Live) -> Self {
-        let state = live.end.as_ref().map_or(BatchState::Running, |end| end.state);
-        let end = live.end.as_ref();
-        let end =
-            end.map(|&EndMark { verdict, exit_code, at_ms, .. }| PastEnd { verdict, exit_code, is_final: true, at_ms });
-        Self { state, holder: None, managers: detached.replica_names(), end, live }
+    /// Builds the view of a detached batch from the status that its hosts reported.
+    pub fn from_remote(record: &DetachRecord, progress: BatchProgress) -> Self {
+        let state = progress.end.as_ref().map_or(BatchLifecycle::Running, |end| end.state);
+        let end = progress.end.as_ref();
+        let last_exit = end.map(|&EndMarker { completion, exit_code, at_ms, .. }| ManagerExit {
+            completion,
+            exit_code,
+            is_final: true,
+            at_ms,
+        });
+        Self { state, holder: None, manager_hosts: record.replica_names(), last_exit, progress }
     }
 
-    /// Looks at a batch on which this titan has just ended its work.
-    pub fn at_end(batch: &Stored) -> Result<Self, Error> {
-        Self::noted(batch, None)
+    /// Loads the view of a batch that this process has just stopped running. Ignores the lock, which this process may
+    /// still hold.
+    pub fn load_after_exit(batch: &StoredBatch) -> Result<Self, Error> {
+        Self::from_journal(batch, None)
     }
 
-    /// Looks at what the journal says.
-    fn noted(batch: &Stored, holder: Option<Holder>) -> Result<Self, Error> {
-        let mut history = History::default();
-        // A titan that has only just begun has no journal yet.
-        if holder.is_none() || batch.path.join(super::journal::FILE).exists() {
-            read(&batch.path, |entry| history.add(entry))?;
+    fn from_journal(batch: &StoredBatch, holder: Option<LockHolder>) -> Result<Self, Error> {
+        let mut summary = JournalSummary::default();
+        // A process that has only just started may not have created the journal yet.
+        if holder.is_none() || batch.path.join(super::journal::JOURNAL_FILE).exists() {
+            read_journal(&batch.path, |entry| summary.add(entry))?;
         }
-        let state = match (&holder, history.past.ended) {
-            (Some(_), _) => BatchState::Running,
-            (None, ended) => state_of(ended, EndMark::read(&batch.path).as_ref()),
+        let state = match (&holder, summary.recovered.exit) {
+            (Some(_), _) => BatchLifecycle::Running,
+            (None, last_exit) => derive_state(last_exit, EndMarker::read(&batch.path).as_ref()),
         };
-        let end = history.past.ended.filter(|_| holder.is_none());
-        let mut live = history.live();
-        if holder.is_some() && history.past.ended.is_none() {
+        let last_exit = summary.recovered.exit.filter(|_| holder.is_none());
+        let mut progress = summary.progress();
+        if holder.is_some() && summary.recovered.exit.is_none() {
             // The process has not written its first status yet.
-            live.workers.iter_mut().for_each(|worker| worker.state = "starting".to_owned());
+            progress.workers.iter_mut().for_each(|worker| worker.state = "starting".to_owned());
         }
-        Ok(Self { state, holder, managers: Vec::new(), end, live })
+        Ok(Self { state, holder, manager_hosts: Vec::new(), last_exit, progress })
     }
 }
 
-impl Brief {
-    /// Looks at a batch; None: it can't be read.
-    pub fn of(batch: &Stored) -> Option<Self> {
-        let owner = Owner::of(&batch.path);
-        if let (Owner::Nobody, Some(EndMark { state, verdict, exit_code, .. })) = (&owner, EndMark::read(&batch.path)) {
-            let total = verdict.completed + verdict.failed + verdict.cancelled;
-            let completed = verdict.completed;
-            let failed = verdict.failed;
+impl BatchOverview {
+    /// Returns `None` if the batch cannot be read.
+    pub fn load(batch: &StoredBatch) -> Option<Self> {
+        let owner = BatchOwner::detect(&batch.path);
+        if let (BatchOwner::Unowned, Some(EndMarker { state, completion, exit_code, .. })) =
+            (&owner, EndMarker::read(&batch.path))
+        {
+            let total = completion.completed + completion.failed + completion.cancelled;
+            let completed = completion.completed;
+            let failed = completion.failed;
             return Some(Self { state, completed, failed, total, is_growing: false, exit_code: Some(exit_code) });
         }
-        let live = match owner {
-            Owner::Process(_) | Owner::Handover(_) => Live::read(&batch.path),
-            Owner::Hosts(_) => Detached::cached_status(&batch.path),
-            Owner::Nobody => None,
+        let progress = match owner {
+            BatchOwner::Process(_) | BatchOwner::Handover(_) => BatchProgress::read(&batch.path),
+            BatchOwner::Hosts(_) => DetachRecord::cached_status(&batch.path),
+            BatchOwner::Unowned => None,
         };
-        if let Some(Live { completed, failed, total, is_growing, end, .. }) = live {
+        if let Some(BatchProgress { completed, failed, total, is_growing, end, .. }) = progress {
             let (state, exit_code) = end.map(|end| (end.state, end.exit_code)).unzip();
-            let state = state.unwrap_or(BatchState::Running);
+            let state = state.unwrap_or(BatchLifecycle::Running);
             return Some(Self { state, completed, failed, total, is_growing, exit_code });
         }
-        let past = past(&batch.path).ok()?;
-        let counts = past.counts();
-        let state = if matches!(owner, Owner::Nobody) { state_of(past.ended, None) } else { BatchState::Running };
+        let recovered = recover_state(&batch.path).ok()?;
+        let counts = recovered.counts();
+        let state = if matches!(owner, BatchOwner::Unowned) {
+            derive_state(recovered.exit, None)
+        } else {
+            BatchLifecycle::Running
+        };
         Some(Self {
             state,
             completed: counts.completed,
             failed: counts.failed,
             total: counts.total,
             is_growing: counts.is_growing,
-            exit_code: past.ended.map(|ended| ended.exit_code),
+            exit_code: recovered.exit.map(|last_exit| last_exit.exit_code),
         })
     }
 }
 
-fn state_of(ended: Option<PastEnd>, mark: Option<&EndMark>) -> BatchState {
-    match (ended, mark) {
-        (_, Some(mark)) => mark.state,
-        (Some(PastEnd { is_final: true, exit_code: 0, .. }), None) => BatchState::Completed,
-        (Some(PastEnd { is_final: true, verdict, .. }), None) if verdict.end == titan_manager::End::Cancelled => {
-            BatchState::Cancelled
+fn derive_state(last_exit: Option<ManagerExit>, marker: Option<&EndMarker>) -> BatchLifecycle {
+    match (last_exit, marker) {
+        (_, Some(marker)) => marker.state,
+        (Some(ManagerExit { is_final: true, exit_code: 0, .. }), None) => BatchLifecycle::Completed,
+        (Some(ManagerExit { is_final: true, completion, .. }), None)
+            if completion.reason == titan_manager::FinishReason::Cancelled =>
+        {
+            BatchLifecycle::Cancelled
         }
-        (Some(PastEnd { is_final: true, .. }), None) => BatchState::Failed,
-        _ => BatchState::Interrupted,
+        (Some(ManagerExit { is_final: true, .. }), None) => BatchLifecycle::Failed,
+        _ => BatchLifecycle::Interrupted,
     }
 }
 
-/// Passes all entries of a batch's journal to `take`. A titan may still be writing the journal.
-pub fn read(batch: &Path, mut take: impl FnMut(Entry)) -> Result<(), Error> {
-    let path = batch.join(super::journal::FILE);
-    let bytes = fs::read(&path).map_err(|error| cannot(&named(&path, &error)))?;
-    let read = journal::read(&bytes, |entry, _| take(entry));
-    read.map(drop).map_err(|damage| cannot(&format!("{}: {damage}", path.display())))
+/// Calls `visit` with each entry of a batch's journal. Another process may still be appending to the journal.
+pub fn read_journal(batch_dir: &Path, mut visit: impl FnMut(JournalEntry)) -> Result<(), Error> {
+    let path = batch_dir.join(super::journal::JOURNAL_FILE);
+    let bytes = fs::read(&path).map_err(|error| read_error(&error_with_path(&path, &error)))?;
+    let result = journal::read(&bytes, |entry, _| visit(entry));
+    result.map(drop).map_err(|error| read_error(&format!("{}: {error}", path.display())))
 }
 
-/// Returns the state in a batch's journal.
-pub fn past(batch: &Path) -> Result<Past, Error> {
-    let mut past = Past::default();
-    read(batch, |entry| past.add(entry, true)).map(|()| past)
+/// Replays a batch's journal and returns the resulting state.
+pub fn recover_state(batch_dir: &Path) -> Result<RecoveredState, Error> {
+    let mut recovered = RecoveredState::default();
+    read_journal(batch_dir, |entry| recovered.add(entry, true)).map(|()| recovered)
 }
 
-fn cannot(problem: &dyn std::fmt::Display) -> Error {
-    Error::local(format!("cannot read the batch state: {problem}"))
+fn read_error(cause: &dyn std::fmt::Display) -> Error {
+    Error::local(format!("cannot read the batch state: {cause}"))
 }
 
-/// Returns the name of a task, for people.
-pub fn label(names: &[JobName], task: TaskId) -> String {
-    let none = JobName::default();
-    let JobName { name, group } = names.get(task.job.0 as usize).unwrap_or(&none);
-    let group = (*group).max(1);
-    let number = u64::from(task.index / group) + 1;
-    let part = task.index % group + 1;
-    let part = if group > 1 { format!(" ({part} of {group})") } else { String::new() };
-    if names.len() <= 1 { format!("{number}{part}") } else { format!("{name} {number}{part}") }
+/// Returns a task's display name, such as `7` or `frame 2 (2 of 4)`.
+pub fn task_label(names: &[JobName], task: TaskId) -> String {
+    let unnamed = JobName::default();
+    let JobName { name, group_size } = names.get(task.job.0 as usize).unwrap_or(&unnamed);
+    let group_size = (*group_size).max(1);
+    let number = u64::from(task.index / group_size) + 1;
+    let position = task.index % group_size + 1;
+    let suffix = if group_size > 1 { format!(" ({position} of {group_size})") } else { String::new() };
+    if names.len() <= 1 { format!("{number}{suffix}") } else { format!("{name} {number}{suffix}") }
 }
 
-/// Finds the task that is meant by `17`, `JOB` or `JOB:17`. Of a group of tasks, that is the first.
-pub fn find_task(jobs: &[JobName], tasks_of: impl Fn(JobId) -> u32, word: &str) -> Result<TaskId, Error> {
-    let is_number = word.bytes().all(|byte| byte.is_ascii_digit());
-    let (job, number) = match word.rsplit_once(':') {
+/// Resolves a selector of the form `17`, `JOB` or `JOB:17`. If it names a group of tasks, returns the first one.
+pub fn find_task(jobs: &[JobName], task_count: impl Fn(JobId) -> u32, selector: &str) -> Result<TaskId, Error> {
+    let is_number = selector.bytes().all(|byte| byte.is_ascii_digit());
+    let (job, number) = match selector.rsplit_once(':') {
         Some((job, number)) => (Some(job), number),
-        None if is_number => (None, word),
-        None => (Some(word), "1"),
+        None if is_number => (None, selector),
+        None => (Some(selector), "1"),
     };
-    let refuse = |problem: String, hint: String| Err(Error::usage(problem).with_hint(hint));
+    let usage_error = |message: String, hint: String| Err(Error::usage(message).with_hint(hint));
     let names: Vec<&str> = jobs.iter().map(|job| job.name.as_str()).collect();
-    let place = match job {
-        Some(name) => names.iter().position(|known| *known == name),
+    let job_index = match job {
+        Some(name) => names.iter().position(|candidate| *candidate == name),
         None if names.len() == 1 => Some(0),
         None => {
-            let hint = format!("use JOB:{word}, where JOB is one of: {}", names.join(", "));
-            return refuse(format!("task '{}' is ambiguous: the batch has several jobs", printable(word)), hint);
+            let hint = format!("use JOB:{selector}, where JOB is one of: {}", names.join(", "));
+            return usage_error(
+                format!("task '{}' is ambiguous: the batch has several jobs", printable(selector)),
+                hint,
+            );
         }
     };
-    let Some(place) = place else {
-        return refuse(
-            format!("job '{}' not found", printable(word)),
+    let Some(job_index) = job_index else {
+        return usage_error(
+            format!("job '{}' not found", printable(selector)),
             format!("use one of these jobs: {}", names.join(", ")),
         );
     };
-    let job = JobId(place as u32);
-    let group = jobs[place].group.max(1);
-    let index = number.parse::<u32>().ok().and_then(|number| number.checked_sub(1)?.checked_mul(group));
-    match index.filter(|index| *index < tasks_of(job)) {
+    let job = JobId(job_index as u32);
+    let group_size = jobs[job_index].group_size.max(1);
+    let index = number.parse::<u32>().ok().and_then(|number| number.checked_sub(1)?.checked_mul(group_size));
+    match index.filter(|index| *index < task_count(job)) {
         Some(index) => Ok(TaskId { job, index }),
         None => {
-            let tasks = counted(u64::from(tasks_of(job) / group), "task");
-            refuse(format!("task '{}' not found", printable(word)), format!("the job has {tasks}, numbered from 1"))
+            let tasks = pluralize(u64::from(task_count(job) / group_size), "task");
+            usage_error(
+                format!("task '{}' not found", printable(selector)),
+                format!("the job has {tasks}, numbered from 1"),
+            )
         }
     }
 }
 
-/// Summary of a batch, taken from its journal.
+/// Accumulates a batch's status from its journal entries.
 #[derive(Default)]
-pub struct History {
-    past: Past,
-    traffics: Traffics,
-    /// Number of tries of each task that failed by themselves.
-    failures: SortedMap<TaskId, u64>,
-    failed: SortedMap<TaskId, TaskEnd>,
-    times: [Option<u64>; 2],
+pub struct JournalSummary {
+    recovered: RecoveredState,
+    traffic: TrafficTotals,
+    /// Number of attempts of each task that failed through the task's own fault.
+    failed_attempts: SortedMap<TaskId, u64>,
+    failed_tasks: SortedMap<TaskId, TaskOutcome>,
+    first_entry_ms: Option<u64>,
+    last_entry_ms: Option<u64>,
 }
 
-impl History {
-    pub fn add(&mut self, entry: Entry) {
-        let at = match &entry {
-            Entry::Began { at_ms, .. } | Entry::Manager { at_ms, .. } | Entry::Ended { at_ms, .. } => Some(*at_ms),
+impl JournalSummary {
+    pub fn add(&mut self, entry: JournalEntry) {
+        let timestamp_ms = match &entry {
+            JournalEntry::ManagerStarted { at_ms, .. }
+            | JournalEntry::Manager { at_ms, .. }
+            | JournalEntry::ManagerExited { at_ms, .. } => Some(*at_ms),
             _ => None,
         };
-        self.times[0] = self.times[0].or(at);
-        self.times[1] = at.or(self.times[1]);
-        self.traffics.add(&entry);
+        self.first_entry_ms = self.first_entry_ms.or(timestamp_ms);
+        self.last_entry_ms = timestamp_ms.or(self.last_entry_ms);
+        self.traffic.add(&entry);
         match &entry {
-            Entry::Began { retries_failed: true, .. } => self.failed.clear(),
-            Entry::Manager { record: Record::Ended { end, .. }, .. } => match end.state {
-                Lifecycle::Completed => drop(self.failed.remove(&end.task)),
-                Lifecycle::Failed => drop(self.failed.insert(end.task, end.clone())),
+            JournalEntry::ManagerStarted { retries_failed: true, .. } => self.failed_tasks.clear(),
+            JournalEntry::Manager { record: ManagerRecord::TaskFinished { outcome, .. }, .. } => match outcome.state {
+                TaskLifecycle::Completed => drop(self.failed_tasks.remove(&outcome.task)),
+                TaskLifecycle::Failed => drop(self.failed_tasks.insert(outcome.task, outcome.clone())),
                 _ => {}
             },
-            Entry::Manager { record: Record::AttemptFailed { task, is_its_own: true, .. }, .. } => {
-                *self.failures.entry(*task).or_default() += 1;
+            JournalEntry::Manager {
+                record: ManagerRecord::AttemptFailed { task, is_task_fault: true, .. }, ..
+            } => {
+                *self.failed_attempts.entry(*task).or_default() += 1;
             }
-            Entry::Manager { record: Record::Control { control: Control::Retry(tasks), .. }, .. } => {
-                tasks.iter().for_each(|task| drop(self.failed.remove(task)));
+            JournalEntry::Manager {
+                record: ManagerRecord::Control { control: ControlCommand::Retry(tasks), .. },
+                ..
+            } => {
+                tasks.iter().for_each(|task| drop(self.failed_tasks.remove(task)));
             }
             _ => {}
         }
-        self.past.add(entry, true);
+        self.recovered.add(entry, true);
     }
 
     /// Returns the progress, and the outcome if the batch has finished permanently.
-    pub fn status(&self) -> Live {
-        let end = self.past.ended.filter(|ended| ended.is_final).map(|ended| {
-            let PastEnd { verdict, exit_code, at_ms, .. } = ended;
-            EndMark { state: state_of(Some(ended), None), verdict, exit_code, at_ms }
+    pub fn status(&self) -> BatchProgress {
+        let end = self.recovered.exit.filter(|last_exit| last_exit.is_final).map(|last_exit| {
+            let ManagerExit { completion, exit_code, at_ms, .. } = last_exit;
+            EndMarker { state: derive_state(Some(last_exit), None), completion, exit_code, at_ms }
         });
-        Live { end, ..self.live() }
+        BatchProgress { end, ..self.progress() }
     }
 
-    fn live(&self) -> Live {
-        let mut counts = self.past.counts();
-        // A detached batch that was cancelled without results is never downloaded, so only its end has the number of its tasks.
-        if let Some(PastEnd { verdict, is_final: true, .. }) = self.past.ended.filter(|_| counts.total == 0) {
-            counts.total = verdict.cancelled;
-            counts.cancelled = verdict.cancelled;
+    fn progress(&self) -> BatchProgress {
+        let mut counts = self.recovered.counts();
+        // A detached batch that was cancelled without results is never downloaded, so only its final entry has the task
+        // count.
+        if let Some(ManagerExit { completion, is_final: true, .. }) = self.recovered.exit.filter(|_| counts.total == 0)
+        {
+            counts.total = completion.cancelled;
+            counts.cancelled = completion.cancelled;
         }
-        let mut kinds: SortedMap<&str, Vec<TaskId>> = SortedMap::new();
-        for end in self.failed.values() {
-            kinds.entry(end.reason.as_deref().unwrap_or_default()).or_default().push(end.task);
+        let mut tasks_by_reason: SortedMap<&str, Vec<TaskId>> = SortedMap::new();
+        for outcome in self.failed_tasks.values() {
+            tasks_by_reason.entry(outcome.reason.as_deref().unwrap_or_default()).or_default().push(outcome.task);
         }
-        let failures = kinds.into_iter().map(|(reason, tasks)| LiveFailure {
+        let failures = tasks_by_reason.into_iter().map(|(reason, tasks)| FailureSummary {
             reason: reason.to_owned(),
             state: "FAILED".to_owned(),
             count: tasks.len() as u64,
-            tasks: tasks.iter().take(MAX_FAILED).map(|task| label(&self.past.names, *task)).collect(),
+            tasks: tasks
+                .iter()
+                .take(MAX_LISTED_FAILURES)
+                .map(|task| task_label(&self.recovered.job_names, *task))
+                .collect(),
         });
-        let workers = self.past.hosts.iter().zip(0_u32..).map(|(host, number)| LiveWorker {
+        let workers = self.recovered.hosts.iter().zip(0_u32..).map(|(host, host_id)| WorkerProgress {
             host: host.clone(),
             state: "ended".to_owned(),
-            completed: self.past.host_counts(HostId(number)).completed,
-            faults: self.past.host_counts(HostId(number)).faults,
-            traffic: Traffic {
-                sent_bytes: self.traffics.sent_bytes(number).unwrap_or(0),
-                received_bytes: self.traffics.received_bytes(number),
+            completed: self.recovered.host_counts(HostId(host_id)).completed,
+            faults: self.recovered.host_counts(HostId(host_id)).faults,
+            traffic: HostTraffic {
+                sent_bytes: self.traffic.sent_bytes(host_id).unwrap_or(0),
+                received_bytes: self.traffic.received_bytes(host_id),
             },
             reason: None,
             running: Vec::new(),
         });
-        // The last try of a FAILED task wasn't followed by another one.
-        let retried = |(task, failures): (&TaskId, &u64)| failures - u64::from(self.failed.contains_key(task));
-        let is_paused = self.past.controls.is_paused && self.past.ended.is_none_or(|ended| !ended.is_final);
-        let span_ms = self.times[1].zip(self.times[0]).map_or(0, |(last, first)| last.saturating_sub(first));
-        Live {
+        // The last attempt of a failed task was not retried.
+        let retry_count = |(task, failed_attempts): (&TaskId, &u64)| {
+            failed_attempts - u64::from(self.failed_tasks.contains_key(task))
+        };
+        let is_paused =
+            self.recovered.controls.is_paused && self.recovered.exit.is_none_or(|last_exit| !last_exit.is_final);
+        let elapsed_ms =
+            self.last_entry_ms.zip(self.first_entry_ms).map_or(0, |(last, first)| last.saturating_sub(first));
+        BatchProgress {
             total: counts.total,
             is_growing: counts.is_growing,
             completed: counts.completed,
             failed: counts.failed,
             cancelled: counts.cancelled,
-            retries: self.failures.iter().map(retried).sum(),
-            seconds: span_ms as f64 / 1e3,
+            retries: self.failed_attempts.iter().map(retry_count).sum(),
+            elapsed_seconds: elapsed_ms as f64 / 1e3,
             workers: workers.collect(),
-            waits: is_paused
+            wait_reasons: is_paused
                 .then(|| "the batch is paused, and stays paused when it is resumed".to_owned())
                 .into_iter()
                 .collect(),
             failures: failures.collect(),
-            ..Live::default()
+            ..BatchProgress::default()
         }
     }
 }
@@ -320,39 +360,41 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tasks_that_failed_without_a_try_hide_no_retries() {
-        let [tried, untried] = [0, 1].map(|job| TaskId { job: JobId(job), index: 0 });
+    fn failure_without_attempt_does_not_reduce_retry_count() {
+        let [attempted, unattempted] = [0, 1].map(|job| TaskId { job: JobId(job), index: 0 });
         let host = HostId(0);
-        let failed = |number| {
+        let attempt_failed = |number| {
             let attempt = AttemptId { epoch: Epoch(1), number };
-            Record::AttemptFailed { task: tried, attempt, host, reason: String::new(), is_its_own: true }
+            ManagerRecord::AttemptFailed { task: attempted, attempt, host, reason: String::new(), is_task_fault: true }
         };
-        let ended = |task| {
-            let end = TaskEnd {
+        let task_ended = |task| {
+            let outcome = TaskOutcome {
                 task,
-                state: Lifecycle::Failed,
+                state: TaskLifecycle::Failed,
                 attempt: None,
-                attempts: 0,
+                attempt_count: 0,
                 host: None,
                 has_result: false,
                 process: None,
                 reason: None,
             };
-            Record::Ended { end, summary: None }
+            ManagerRecord::TaskFinished { outcome, summary: None }
         };
-        let mut history = History::default();
-        for record in [failed(1), failed(2), failed(3), ended(tried), ended(untried)] {
-            history.add(Entry::Manager { record, at_ms: 0 });
+        let mut summary = JournalSummary::default();
+        for record in
+            [attempt_failed(1), attempt_failed(2), attempt_failed(3), task_ended(attempted), task_ended(unattempted)]
+        {
+            summary.add(JournalEntry::Manager { record, at_ms: 0 });
         }
-        assert_eq!(history.live().retries, 2);
+        assert_eq!(summary.progress().retries, 2);
     }
 
     #[test]
-    fn tasks_are_called_as_progress_calls_them() {
-        let name = |name: &str, group| JobName { name: name.to_owned(), group };
+    fn task_labels_match_progress_display() {
+        let job_name = |name: &str, group_size| JobName { name: name.to_owned(), group_size };
         let task = |job, index| TaskId { job: JobId(job), index };
-        assert_eq!(label(&[name("map", 1)], task(0, 6)), "7");
-        let jobs = [name("frame", 4), name("join", 1)];
-        assert_eq!([label(&jobs, task(0, 5)), label(&jobs, task(1, 0))], ["frame 2 (2 of 4)", "join 1"]);
+        assert_eq!(task_label(&[job_name("map", 1)], task(0, 6)), "7");
+        let jobs = [job_name("frame", 4), job_name("join", 1)];
+        assert_eq!([task_label(&jobs, task(0, 5)), task_label(&jobs, task(1, 0))], ["frame 2 (2 of 4)", "join 1"]);
     }
 }

@@ -1,9 +1,9 @@
-//! A write-ahead log: checksummed frames in an append-only file. The journal and the Raft log both use it.
+//! A write-ahead log of checksummed frames in an append-only file, used by the journal and the Raft log.
 //!
-//! Many frames are written before they are synced together. A crash loses at most frames that were not synced; any
-//! other loss is reported as [`Damage`].
+//! Syncs are batched over many frames. A crash can only lose unsynced frames; any other data loss is reported as a
+//! [`WalReadError`].
 //!
-//! To open a log, [`scan`] it and pass the length of its intact part to [`Writer::open`].
+//! To open a log, [`scan`] it and pass the length of its intact prefix to [`WalWriter::open`].
 
 mod frame;
 mod group_commit;
@@ -12,12 +12,12 @@ mod reader;
 mod storage;
 mod writer;
 
-pub use frame::{Damage, Format, Frame, HEADER_BYTES};
+pub use frame::{HEADER_BYTES, WalFormat, WalFrame, WalReadError};
 pub use group_commit::GroupCommit;
 pub use memory::MemoryStorage;
-pub use reader::{Extent, scan};
-pub use storage::{Storage, open_file};
-pub use writer::Writer;
+pub use reader::{WalExtent, scan};
+pub use storage::{WalStorage, open_file};
+pub use writer::WalWriter;
 
 #[cfg(test)]
 mod tests;

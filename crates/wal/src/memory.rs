@@ -1,87 +1,87 @@
-//! An in-memory [`Storage`] with fault injection, for tests.
+//! An in-memory [`WalStorage`] with fault injection, for tests.
 
 use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use crate::Storage;
+use crate::WalStorage;
 
-/// A file in memory that can run out of space or lose its unsynced part.
+/// An in-memory file that can simulate a full disk or a power loss.
 #[derive(Debug, Default)]
-pub struct MemoryStorage(Mutex<Content>);
+pub struct MemoryStorage(Mutex<MemoryFileState>);
 
 #[derive(Debug, Default)]
-struct Content {
+struct MemoryFileState {
     bytes: Vec<u8>,
     synced_bytes: usize,
-    /// Number of appends and syncs that still succeed; `None` means all.
-    writes_left: Option<u32>,
+    /// Number of appends and syncs that will still succeed, or `None` for no limit.
+    remaining_writes: Option<u32>,
 }
 
-impl Content {
-    fn start_write(&mut self) -> io::Result<()> {
-        if let Some(left) = &mut self.writes_left {
-            *left = left.checked_sub(1).ok_or(io::ErrorKind::StorageFull)?;
+impl MemoryFileState {
+    fn consume_write_budget(&mut self) -> io::Result<()> {
+        if let Some(remaining) = &mut self.remaining_writes {
+            *remaining = remaining.checked_sub(1).ok_or(io::ErrorKind::StorageFull)?;
         }
         Ok(())
     }
 }
 
 impl MemoryStorage {
-    /// Returns a copy of the content.
+    /// Returns a copy of the file's content.
     pub fn bytes(&self) -> Vec<u8> {
         self.lock().bytes.clone()
     }
 
-    /// Lets that many appends and syncs succeed, and all later ones fail as on a full disk. `None` ends the fault.
+    /// Simulates a full disk after the next `writes` appends and syncs. Pass `None` to clear the fault.
     pub fn fail_after(&self, writes: Option<u32>) {
-        self.lock().writes_left = writes;
+        self.lock().remaining_writes = writes;
     }
 
-    /// Simulates a power loss: `damage` may change or shorten the bytes that were not synced.
-    pub fn lose_power(&self, damage: impl FnOnce(&mut Vec<u8>)) {
-        let content = &mut *self.lock();
-        let mut unsynced = content.bytes.split_off(content.synced_bytes);
-        damage(&mut unsynced);
-        content.bytes.append(&mut unsynced);
-        content.synced_bytes = content.bytes.len();
+    /// Simulates a power loss. `corrupt` may modify or truncate the unsynced bytes.
+    pub fn simulate_power_loss(&self, corrupt: impl FnOnce(&mut Vec<u8>)) {
+        let state = &mut *self.lock();
+        let mut unsynced = state.bytes.split_off(state.synced_bytes);
+        corrupt(&mut unsynced);
+        state.bytes.append(&mut unsynced);
+        state.synced_bytes = state.bytes.len();
     }
 
-    fn lock(&self) -> MutexGuard<'_, Content> {
+    fn lock(&self) -> MutexGuard<'_, MemoryFileState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Storage for MemoryStorage {
+impl WalStorage for MemoryStorage {
     fn size(&self) -> io::Result<u64> {
         Ok(self.lock().bytes.len() as u64)
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
-        let content = self.lock();
-        let bytes = content.bytes.get(offset as usize..).and_then(|rest| rest.get(..buffer.len()));
+        let state = self.lock();
+        let bytes = state.bytes.get(offset as usize..).and_then(|rest| rest.get(..buffer.len()));
         buffer.copy_from_slice(bytes.ok_or(io::ErrorKind::UnexpectedEof)?);
         Ok(())
     }
 
     fn append(&self, bytes: &[u8]) -> io::Result<()> {
-        let mut content = self.lock();
-        let result = content.start_write();
-        // A failed write is torn.
-        content.bytes.extend_from_slice(if result.is_ok() { bytes } else { &bytes[..bytes.len() / 2] });
+        let mut state = self.lock();
+        let result = state.consume_write_budget();
+        // Simulate a torn write on failure.
+        state.bytes.extend_from_slice(if result.is_ok() { bytes } else { &bytes[..bytes.len() / 2] });
         result
     }
 
     fn sync(&self) -> io::Result<()> {
-        let mut content = self.lock();
-        content.start_write()?;
-        content.synced_bytes = content.bytes.len();
+        let mut state = self.lock();
+        state.consume_write_budget()?;
+        state.synced_bytes = state.bytes.len();
         Ok(())
     }
 
     fn truncate(&self, size: u64) -> io::Result<()> {
-        let mut content = self.lock();
-        content.bytes.truncate(size as usize);
-        content.synced_bytes = content.synced_bytes.min(size as usize);
+        let mut state = self.lock();
+        state.bytes.truncate(size as usize);
+        state.synced_bytes = state.synced_bytes.min(size as usize);
         Ok(())
     }
 }

@@ -1,70 +1,73 @@
 //! Reads a log sequentially in constant memory, and distinguishes a torn tail from corruption.
 
-use crate::frame::{Damage, Format, Frame, HEADER_BYTES, MAX_PREFIX_BYTES};
+use crate::frame::{HEADER_BYTES, MAX_PREFIX_BYTES, WalFormat, WalFrame, WalReadError};
 
 const READ_AHEAD_BYTES: usize = 256 << 10;
 
-/// How much of a file is usable.
+/// The valid and synced lengths of a log file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Extent {
-    /// Length of the intact part. Anything after it is a torn write.
+pub struct WalExtent {
+    /// Length of the valid prefix. Anything after it is a torn write.
     pub intact_bytes: u64,
-    /// Length of the part that is known to have been synced.
+    /// Length of the prefix that is known to have been synced.
     pub synced_bytes: u64,
 }
 
-/// Passes each intact frame of a file of `size` bytes to `visit`. `read_at` fills a buffer from an offset.
+/// Reads a log and calls `visit` for each intact frame, in order.
+///
+/// `read_at` must fill the buffer with the file's content at the given offset.
 ///
 /// # Errors
-/// The file is damaged, or a callback fails. Frames before the error have been visited.
-pub fn scan<E: From<Damage>>(
-    format: &Format,
-    size: u64,
+/// Fails if the file is corrupt or incompatible, or if a callback fails. Earlier frames have already been visited.
+pub fn scan<E: From<WalReadError>>(
+    format: &WalFormat,
+    file_len: u64,
     read_at: impl FnMut(u64, &mut [u8]) -> Result<(), E>,
-    mut visit: impl FnMut(Frame<'_>) -> Result<(), E>,
-) -> Result<Extent, E> {
-    if size < HEADER_BYTES as u64 {
-        // A file that was ever synced has a complete header.
-        return Ok(Extent::default());
+    mut visit: impl FnMut(WalFrame<'_>) -> Result<(), E>,
+) -> Result<WalExtent, E> {
+    if file_len < HEADER_BYTES as u64 {
+        // The header is incomplete, so the file was never synced and counts as empty.
+        return Ok(WalExtent::default());
     }
-    let mut window = Window { read_at, size, start: 0, buffer: Vec::new() };
+    let mut window = ReadWindow { read_at, file_len, start_offset: 0, buffer: Vec::new() };
     format.check_header(window.read(0, HEADER_BYTES)?)?;
-    let mut extent = Extent { intact_bytes: HEADER_BYTES as u64, synced_bytes: 0 };
-    while let Some(frame) = window.frame(format, extent.intact_bytes)? {
-        extent = Extent { intact_bytes: frame.end, synced_bytes: frame.synced_bytes };
+    let mut extent = WalExtent { intact_bytes: HEADER_BYTES as u64, synced_bytes: 0 };
+    while let Some(frame) = window.read_frame(format, extent.intact_bytes)? {
+        extent = WalExtent { intact_bytes: frame.end_offset, synced_bytes: frame.synced_bytes };
         visit(frame)?;
     }
-    for offset in extent.intact_bytes + 1..size {
-        if window.frame(format, offset)?.is_some_and(|frame| frame.synced_bytes > extent.intact_bytes) {
-            return Err(Damage::Middle { offset: extent.intact_bytes }.into());
+    // Any remaining bytes are a torn write, unless a later frame shows that they had been synced.
+    for offset in extent.intact_bytes + 1..file_len {
+        if window.read_frame(format, offset)?.is_some_and(|frame| frame.synced_bytes > extent.intact_bytes) {
+            return Err(WalReadError::CorruptFrame { offset: extent.intact_bytes }.into());
         }
     }
     Ok(extent)
 }
 
-/// The part of the file that is in memory. It only moves forward.
-struct Window<R> {
+/// A read-ahead buffer over a file. Reads must not move backward.
+struct ReadWindow<R> {
     read_at: R,
-    size: u64,
-    start: u64,
+    file_len: u64,
+    start_offset: u64,
     buffer: Vec<u8>,
 }
 
-impl<E, R: FnMut(u64, &mut [u8]) -> Result<(), E>> Window<R> {
+impl<E, R: FnMut(u64, &mut [u8]) -> Result<(), E>> ReadWindow<R> {
     /// Returns `length` bytes from `offset`, or fewer at the end of the file.
     fn read(&mut self, offset: u64, length: usize) -> Result<&[u8], E> {
-        let remaining = self.size - offset;
-        let length = remaining.min(length as u64);
-        if offset + length > self.start + self.buffer.len() as u64 {
-            self.buffer.resize(remaining.min(length + READ_AHEAD_BYTES as u64) as usize, 0);
-            self.start = offset;
+        let remaining_bytes = self.file_len - offset;
+        let length = remaining_bytes.min(length as u64);
+        if offset + length > self.start_offset + self.buffer.len() as u64 {
+            self.buffer.resize(remaining_bytes.min(length + READ_AHEAD_BYTES as u64) as usize, 0);
+            self.start_offset = offset;
             (self.read_at)(offset, &mut self.buffer)?;
         }
-        Ok(&self.buffer[(offset - self.start) as usize..][..length as usize])
+        Ok(&self.buffer[(offset - self.start_offset) as usize..][..length as usize])
     }
 
-    fn frame(&mut self, format: &Format, offset: u64) -> Result<Option<Frame<'_>>, E> {
-        let Some(prefix) = format.prefix(self.read(offset, MAX_PREFIX_BYTES)?) else { return Ok(None) };
-        Ok(format.decode(offset, self.read(offset, prefix.frame_bytes())?))
+    fn read_frame(&mut self, format: &WalFormat, offset: u64) -> Result<Option<WalFrame<'_>>, E> {
+        let Some(prefix) = format.parse_prefix(self.read(offset, MAX_PREFIX_BYTES)?) else { return Ok(None) };
+        Ok(format.decode_frame(offset, self.read(offset, prefix.frame_bytes())?))
     }
 }

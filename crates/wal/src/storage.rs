@@ -1,4 +1,4 @@
-//! The interface to an append-only file, and its implementation on a file system.
+//! The storage interface of a log, and its file-backed implementation.
 
 use std::fmt::Debug;
 use std::fs::{File, OpenOptions};
@@ -7,26 +7,26 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
-/// An append-only file on a disk that may fail. After a failed change, any part of that change may have been applied.
-pub trait Storage: Send + Sync + Debug {
+/// An append-only file. If a write fails, any part of it may have been applied.
+pub trait WalStorage: Send + Sync + Debug {
     /// Returns the length of the file.
     fn size(&self) -> io::Result<u64>;
 
     /// Fills `buffer` from `offset`. Reading past the end is an error.
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
 
-    /// Appends bytes. They survive the exit of this process, but not yet a power loss.
+    /// Appends bytes. They survive a process crash, but not a power loss until they are synced.
     fn append(&self, bytes: &[u8]) -> io::Result<()>;
 
-    /// Makes all earlier changes durable.
+    /// Makes all earlier writes durable.
     fn sync(&self) -> io::Result<()>;
 
-    /// Shortens the file to `size` bytes.
+    /// Truncates the file to `size` bytes.
     fn truncate(&self, size: u64) -> io::Result<()>;
 }
 
-/// Opens or creates a file that only its owner can access. The caller syncs the directory.
-pub fn open_file(path: &Path) -> io::Result<Arc<dyn Storage>> {
+/// Opens a log file, creating it with owner-only permissions if needed. The caller must sync the parent directory.
+pub fn open_file(path: &Path) -> io::Result<Arc<dyn WalStorage>> {
     let file = OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(path)?;
     Ok(Arc::new(FileStorage(file)))
 }
@@ -34,7 +34,7 @@ pub fn open_file(path: &Path) -> io::Result<Arc<dyn Storage>> {
 #[derive(Debug)]
 struct FileStorage(File);
 
-impl Storage for FileStorage {
+impl WalStorage for FileStorage {
     fn size(&self) -> io::Result<u64> {
         Ok(self.0.metadata()?.len())
     }

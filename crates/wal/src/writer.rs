@@ -3,26 +3,28 @@
 use std::io;
 use std::sync::Arc;
 
-use crate::frame::{Format, HEADER_BYTES};
-use crate::storage::Storage;
+use crate::frame::{HEADER_BYTES, WalFormat};
+use crate::storage::WalStorage;
 
-/// Buffer capacity that is kept between flushes.
-const RETAINED_BYTES: usize = 1 << 20;
+/// Buffer capacity to retain between flushes.
+const MAX_RETAINED_BUFFER_BYTES: usize = 1 << 20;
 
-/// The writing end of a log. After an error the tail of the file is unknown, so the writer must not be used again.
+/// Appends frames to a log.
+///
+/// After an error, the state of the file's tail is unknown, so the writer must not be used again.
 #[derive(Debug)]
-pub struct Writer {
-    storage: Arc<dyn Storage>,
-    format: Format,
-    /// Frames that have not been passed to the storage.
+pub struct WalWriter {
+    storage: Arc<dyn WalStorage>,
+    format: WalFormat,
+    /// Encoded frames that have not been flushed yet.
     buffer: Vec<u8>,
-    written: u64,
-    synced: u64,
+    written_bytes: u64,
+    synced_bytes: u64,
 }
 
-impl Writer {
-    /// Truncates the file to its first `intact_bytes`, writes the header if there is none, and syncs.
-    pub fn open(storage: Arc<dyn Storage>, format: Format, intact_bytes: u64) -> io::Result<Self> {
+impl WalWriter {
+    /// Opens a log for appending: truncates the file to `intact_bytes`, writes the header if it is missing, and syncs.
+    pub fn open(storage: Arc<dyn WalStorage>, format: WalFormat, intact_bytes: u64) -> io::Result<Self> {
         if intact_bytes < storage.size()? {
             storage.truncate(intact_bytes)?;
         }
@@ -30,28 +32,28 @@ impl Writer {
             storage.append(&format.header())?;
         }
         storage.sync()?;
-        let written = intact_bytes.max(HEADER_BYTES as u64);
-        Ok(Self { storage, format, buffer: Vec::new(), written, synced: written })
+        let written_bytes = intact_bytes.max(HEADER_BYTES as u64);
+        Ok(Self { storage, format, buffer: Vec::new(), written_bytes, synced_bytes: written_bytes })
     }
 
-    /// Buffers a frame in memory and returns the offset after it.
+    /// Buffers a frame and returns its end offset in the file.
     ///
     /// # Panics
-    /// The payload is empty, or longer than the format allows.
+    /// Panics if the payload is empty or exceeds the format's maximum length.
     pub fn append(&mut self, payload: &[u8]) -> u64 {
         assert!(!payload.is_empty(), "a frame needs a payload");
-        let before = self.buffer.len();
-        self.format.encode(self.written, self.synced, payload, &mut self.buffer);
-        self.written += (self.buffer.len() - before) as u64;
-        self.written
+        let previous_len = self.buffer.len();
+        self.format.encode_frame(self.written_bytes, self.synced_bytes, payload, &mut self.buffer);
+        self.written_bytes += (self.buffer.len() - previous_len) as u64;
+        self.written_bytes
     }
 
-    /// Writes the buffered frames with one [`Storage::append`].
+    /// Writes all buffered frames with a single [`WalStorage::append`].
     pub fn flush(&mut self) -> io::Result<()> {
         if !self.buffer.is_empty() {
             self.storage.append(&self.buffer)?;
             self.buffer.clear();
-            self.buffer.shrink_to(RETAINED_BYTES);
+            self.buffer.shrink_to(MAX_RETAINED_BUFFER_BYTES);
         }
         Ok(())
     }
@@ -60,17 +62,17 @@ impl Writer {
     pub fn sync(&mut self) -> io::Result<u64> {
         self.flush()?;
         self.storage.sync()?;
-        self.synced = self.written;
-        Ok(self.synced)
+        self.synced_bytes = self.written_bytes;
+        Ok(self.synced_bytes)
     }
 
     /// Records that another thread has synced the first `bytes` of the file.
-    pub fn note_synced(&mut self, bytes: u64) {
-        self.synced = self.synced.max(bytes.min(self.written - self.buffer.len() as u64));
+    pub fn record_synced(&mut self, bytes: u64) {
+        self.synced_bytes = self.synced_bytes.max(bytes.min(self.written_bytes - self.buffer.len() as u64));
     }
 
     /// Returns the length of the log, including buffered frames.
-    pub fn written(&self) -> u64 {
-        self.written
+    pub fn written_bytes(&self) -> u64 {
+        self.written_bytes
     }
 }

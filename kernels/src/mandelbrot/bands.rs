@@ -1,23 +1,27 @@
-//! Results of tiles that have whole bands of the picture's file: hosts compress the colours, and titan only joins the bands.
+//! Compression of band-aligned tiles.
 //!
-//! In place of the colours such a result has the length of each band and its checksum (u32, little-endian), and then all bands.
+//! A band is a run of PNG rows that is deflated independently. If tiles consist of complete bands, the hosts compress
+//! them, and the sink only concatenates the compressed data.
+//!
+//! In the result of such a tile, the RGB data is replaced by a table and then the compressed bands. The table holds
+//! each band's length and checksum (both u32, little-endian).
 
 use std::io::{self, Write};
 
-use super::params::Params;
-use super::tile::{Layout, RGB_BYTES};
-use crate::Results;
-use crate::picture::png::{self, Compressed, PngWriter};
+use super::params::ImageParams;
+use super::tile::{RGB_BYTES, TileLayout};
+use crate::ResultReader;
+use crate::raster::png::{self, CompressedBand, PngWriter};
 
-/// Bytes for each band before the first.
-const ENTRY_BYTES: u64 = 8;
+/// Size of a band's entry in the table: its length and its checksum.
+const TABLE_ENTRY_BYTES: u64 = 8;
 
-/// Compresses the colours of a tile's result.
-pub(super) fn pack(params: &Params, layout: Layout, result: &mut Vec<u8>) {
-    let colours = result.split_off(layout.rgb_at(0) as usize);
+/// Replaces the RGB data in a tile's result with the band table and the compressed bands.
+pub(super) fn compress(params: &ImageParams, layout: TileLayout, result: &mut Vec<u8>) {
+    let rgb = result.split_off(layout.rgb_offset(0) as usize);
     let row_bytes = params.tiling.size.width as usize * RGB_BYTES as usize;
-    let bands = colours.chunks(row_bytes * png::band_rows(params.tiling.size) as usize);
-    let bands: Vec<Compressed> = bands.map(|band| Compressed::of(band, row_bytes)).collect();
+    let raw_bands = rgb.chunks(row_bytes * png::band_rows(params.tiling.size) as usize);
+    let bands: Vec<CompressedBand> = raw_bands.map(|band| CompressedBand::from_rgb(band, row_bytes)).collect();
     for band in &bands {
         result.extend((band.deflated.len() as u32).to_le_bytes());
         result.extend(band.checksum().to_le_bytes());
@@ -25,34 +29,34 @@ pub(super) fn pack(params: &Params, layout: Layout, result: &mut Vec<u8>) {
     bands.iter().for_each(|band| result.extend(&band.deflated));
 }
 
-/// Writes the bands of a tile to the picture: all of them, or `only` the one with this number.
-pub(super) fn write(
-    params: &Params,
+/// Copies a tile's compressed bands to `writer`. If `only_band` is set, copies just the band with that index.
+pub(super) fn copy_to_png(
+    params: &ImageParams,
     tile: u32,
-    only: Option<u32>,
-    results: &dyn Results,
-    picture: &mut PngWriter<impl Write>,
+    only_band: Option<u32>,
+    results: &dyn ResultReader,
+    writer: &mut PngWriter<impl Write>,
 ) -> io::Result<()> {
     let rect = params.tiling.rect(tile);
-    let rows = png::band_rows(params.tiling.size);
-    let start = params.layout(tile).rgb_at(0);
-    let mut entries = vec![0; rect.height.div_ceil(rows) as usize * ENTRY_BYTES as usize];
-    results.read_at(tile, start, &mut entries)?;
-    let mut at = start + entries.len() as u64;
+    let band_rows = png::band_rows(params.tiling.size);
+    let table_offset = params.tile_layout(tile).rgb_offset(0);
+    let mut table = vec![0; rect.height.div_ceil(band_rows) as usize * TABLE_ENTRY_BYTES as usize];
+    results.read_at(tile, table_offset, &mut table)?;
+    let mut next_offset = table_offset + table.len() as u64;
     let mut deflated = Vec::new();
-    for (number, entry) in (0..).zip(entries.as_chunks::<4>().0.as_chunks::<2>().0) {
+    for (band_index, entry) in (0..).zip(table.as_chunks::<4>().0.as_chunks::<2>().0) {
         let [length, checksum] = entry.map(u32::from_le_bytes);
         if u64::from(length) > params.result_bytes(rect) {
             return Err(io::Error::other("a compressed band exceeds the size of its tile"));
         }
-        let from = at;
-        at += u64::from(length);
-        if only.is_some_and(|only| only != number) {
+        let band_offset = next_offset;
+        next_offset += u64::from(length);
+        if only_band.is_some_and(|only_band| only_band != band_index) {
             continue;
         }
         deflated.resize(length as usize, 0);
-        results.read_at(tile, from, &mut deflated)?;
-        picture.write_compressed(rows.min(rect.height - number * rows), checksum, &deflated)?;
+        results.read_at(tile, band_offset, &mut deflated)?;
+        writer.write_compressed_band(band_rows.min(rect.height - band_index * band_rows), checksum, &deflated)?;
     }
     Ok(())
 }

@@ -1,83 +1,93 @@
 //! The color options: a palette, and how iteration counts map to positions in its gradient.
 
-use super::location::{Settings, saved};
+use super::location::{FileSettings, metadata};
 use super::options::FORMAT_2;
-use super::palette_file::{self, PaletteFile};
-use super::palettes::{self, Colours, Mapping};
-use crate::typed::{given, named, number, refused};
-use crate::{OptionError, Request};
+use super::palette_file::{self, PaletteConfig};
+use super::palettes::{self, ColorMapping, PaletteSource};
+use crate::option_parser::{option_error, parse_choice, parse_number, parse_option};
+use crate::{OptionError, PlanRequest};
 
-/// Limit of `--color-density`, and of its inverse.
+/// Maximum of `--color-density`. The minimum is its reciprocal.
 const MAX_DENSITY: f64 = 1e6;
 
-/// The colors that a request specifies.
+/// The parsed color options of a request.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Coloring {
-    pub(super) palette: PaletteFile,
-    /// `--color-density`
+pub(super) struct ColorOptions {
+    pub(super) palette: PaletteConfig,
+    /// The value of `--color-density`, which multiplies the palette's density.
     density: f64,
-    /// `--color-offset`
+    /// The value of `--color-offset`, which is added to the palette's offset.
     offset: f64,
 }
 
-impl Coloring {
-    pub(super) fn of(request: &Request) -> Result<Self, OptionError> {
-        let gradient = request.options.get("gradient").map(|name| name.trim());
-        // A name has one line, and the text of a file has several.
+impl ColorOptions {
+    pub(super) fn from_request(request: &PlanRequest) -> Result<Self, OptionError> {
+        let gradient_name = request.options.get("gradient").map(|name| name.trim());
+        // `--palette` holds either a name or the contents of a file. Only the latter contains a newline.
         let mut palette = match request.options.get("palette").filter(|text| text.contains('\n')) {
-            Some(text) => palette_file::parse(text, gradient)?,
-            None if gradient.is_some() => return Err(palette_file::no_gradients()),
-            None => PaletteFile::new(Colours::Named(named(request, "palette", palettes::NAMES)?)),
+            Some(text) => palette_file::parse(text, gradient_name)?,
+            None if gradient_name.is_some() => return Err(palette_file::no_gradients_error()),
+            None => {
+                PaletteConfig::new(PaletteSource::Builtin(parse_choice(request, "palette", palettes::BUILTIN_NAMES)?))
+            }
         };
         if request.options.contains_key(FORMAT_2) {
-            palette.mapping = Mapping::DEFAULT;
+            palette.mapping = ColorMapping::DEFAULT;
         }
-        // A palette that Titan has saved comes with its density and offset.
-        let settings = Settings::of_lines(request.options.get("palette").map_or("", String::as_str));
+        // A palette saved by Titan includes its density and offset, which serve as defaults.
+        let settings = FileSettings::from_lines(request.options.get("palette").map_or("", String::as_str));
         let mut request = request.clone();
         for name in ["color-density", "color-offset"] {
-            if let Some(value) = saved::option(&settings, name) {
+            if let Some(value) = metadata::saved_option(&settings, name) {
                 request.options.entry(name.to_owned()).or_insert(value);
             }
         }
-        let density = |text: &str| number(text).filter(|density| (1.0 / MAX_DENSITY..=MAX_DENSITY).contains(density));
-        let density = given(&request, "color-density", density, "expected a number from 1e-6 to 1e6, such as 0.5")?
-            .unwrap_or(1.0);
-        let offset = |text: &str| number(text).filter(|offset: &f64| offset.is_finite());
-        let offset = given(&request, "color-offset", offset, "expected a fraction of the gradient, such as 0.25")?
-            .unwrap_or(0.0);
-        if palette.colours.are_counted() && (density, offset) != (1.0, 0.0) {
+        let parse_density =
+            |text: &str| parse_number(text).filter(|density| (1.0 / MAX_DENSITY..=MAX_DENSITY).contains(density));
+        let density =
+            parse_option(&request, "color-density", parse_density, "expected a number from 1e-6 to 1e6, such as 0.5")?
+                .unwrap_or(1.0);
+        let parse_offset = |text: &str| parse_number(text).filter(|offset: &f64| offset.is_finite());
+        let offset =
+            parse_option(&request, "color-offset", parse_offset, "expected a fraction of the gradient, such as 0.25")?
+                .unwrap_or(0.0);
+        if palette.source.is_modulo() && (density, offset) != (1.0, 0.0) {
             let option = if offset == 0.0 { "color-density" } else { "color-offset" };
-            return Err(refused(option, "the titan palette has no gradient".to_owned(), "choose another --palette"));
+            return Err(option_error(
+                option,
+                "the titan palette has no gradient".to_owned(),
+                "choose another --palette",
+            ));
         }
         Ok(Self { palette, density, offset })
     }
 
-    /// Returns the options that restore these colors.
-    pub(super) fn options(&self) -> [(&'static str, String); 3] {
+    /// Returns the names and values of the options that reproduce these colors.
+    pub(super) fn to_option_values(&self) -> [(&'static str, String); 3] {
         [
             ("color-density", self.density.to_string()),
             ("color-offset", self.offset.to_string()),
-            ("palette", palette_file::saved(&self.palette)),
+            ("palette", palette_file::format_saved(&self.palette)),
         ]
     }
 
-    /// The mapping for an image.
-    pub(super) fn mapping(&self) -> Mapping {
-        self.adjusted(self.palette.mapping)
+    /// Returns the color mapping for a still image.
+    pub(super) fn image_mapping(&self) -> ColorMapping {
+        self.apply_overrides(self.palette.mapping)
     }
 
-    /// The mapping for a video. A file's own mapping suits only one depth, so it is not used.
-    pub(super) fn video_mapping(&self) -> Mapping {
-        let has_mapping = self.palette.mapping != Mapping::DEFAULT;
-        self.adjusted(if has_mapping {
-            palette_file::mapping_by_length(&self.palette.colours)
+    /// Returns the color mapping for a video. A mapping from a palette file is ignored, because it suits only one zoom
+    /// depth.
+    pub(super) fn video_mapping(&self) -> ColorMapping {
+        let has_custom_mapping = self.palette.mapping != ColorMapping::DEFAULT;
+        self.apply_overrides(if has_custom_mapping {
+            palette_file::mapping_for_stop_count(&self.palette.source)
         } else {
-            Mapping::DEFAULT
+            ColorMapping::DEFAULT
         })
     }
 
-    fn adjusted(&self, Mapping { transfer, density, offset }: Mapping) -> Mapping {
-        Mapping { transfer, density: density * self.density, offset: (offset + self.offset).rem_euclid(1.0) }
+    fn apply_overrides(&self, ColorMapping { transfer, density, offset }: ColorMapping) -> ColorMapping {
+        ColorMapping { transfer, density: density * self.density, offset: (offset + self.offset).rem_euclid(1.0) }
     }
 }

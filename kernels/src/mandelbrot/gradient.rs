@@ -1,107 +1,113 @@
-//! Cyclic colour gradients: a few stops, joined by monotone cubics, as a table.
+//! Builds the lookup table (LUT) of a cyclic color gradient by monotone cubic interpolation between its stops.
 //!
-//! Only +, -, *, / on f64 make the table, so that it is the same everywhere.
+//! The computation uses only +, -, * and / on f64, so the table is bit-identical on every machine.
 
-/// Entries of a table: neighbours differ by a step or so of one channel.
-pub(super) const ENTRIES: usize = 4096;
+/// Number of entries in a lookup table. At this size, adjacent entries differ by about one level of a channel.
+pub(super) const LUT_SIZE: usize = 4096;
 
-/// Maximum number of colors in a gradient.
-pub(super) const MOST_STOPS: usize = 4096;
+/// Maximum number of stops in a gradient.
+pub(super) const MAX_STOPS: usize = 4096;
 
-/// A colour at a place of the cycle, 0 <= place < 1.
-pub(super) type Stop = (f64, [u8; 3]);
+/// A position in the gradient, in `0.0..1.0`, and the RGB color at that position.
+pub(super) type ColorStop = (f64, [u8; 3]);
 
-/// A gradient's colours as 0x00BBGGRR.
-pub(super) type Table = Box<[u32; ENTRIES]>;
+/// The lookup table of a gradient, with colors packed as 0x00BBGGRR.
+pub(super) type GradientLut = Box<[u32; LUT_SIZE]>;
 
-/// The table of a cycle through these stops, which are in order of their places.
-pub(super) fn table(stops: &[Stop]) -> Table {
-    let mut table = Box::new([0; ENTRIES]);
+/// Builds the lookup table of a gradient. `stops` must be sorted by position.
+pub(super) fn build_lut(stops: &[ColorStop]) -> GradientLut {
+    let mut lut = Box::new([0; LUT_SIZE]);
     let slopes: Vec<[f64; 3]> = (0..stops.len()).map(|i| slopes_at(stops, i)).collect();
-    for (entry, colour) in table.iter_mut().enumerate() {
-        *colour = colour_at(stops, &slopes, entry as f64 / ENTRIES as f64);
+    for (index, color) in lut.iter_mut().enumerate() {
+        *color = interpolate(stops, &slopes, index as f64 / LUT_SIZE as f64);
     }
-    table
+    lut
 }
 
-/// The stop `offset` after number `i`, going round: its place may be below 0 or above 1.
-fn stop_after(stops: &[Stop], i: usize, offset: isize) -> (f64, [f64; 3]) {
+/// Returns the stop at index `i + offset`, wrapping around at both ends. Wrapping shifts the position by a full cycle,
+/// so it may be below 0 or above 1.
+fn cyclic_stop(stops: &[ColorStop], i: usize, offset: isize) -> (f64, [f64; 3]) {
     let count = stops.len() as isize;
-    let number = i as isize + offset;
-    let (place, colour) = stops[number.rem_euclid(count) as usize];
-    (place + number.div_euclid(count) as f64, colour.map(f64::from))
+    let index = i as isize + offset;
+    let (position, color) = stops[index.rem_euclid(count) as usize];
+    (position + index.div_euclid(count) as f64, color.map(f64::from))
 }
 
-/// Slope of each channel at a stop: the harmonic mean of its neighbours' slopes, or 0 at an extreme, so that no channel
-/// overshoots its stops.
-fn slopes_at(stops: &[Stop], i: usize) -> [f64; 3] {
-    let [before, here, after] = [-1, 0, 1].map(|offset| stop_after(stops, i, offset));
+/// Returns the slope of each channel at stop `i`.
+///
+/// The slope is the harmonic mean of the slopes of the two adjacent segments, or 0 at a local extremum. This keeps the
+/// interpolation from overshooting the stops.
+fn slopes_at(stops: &[ColorStop], i: usize) -> [f64; 3] {
+    let [previous, current, next] = [-1, 0, 1].map(|offset| cyclic_stop(stops, i, offset));
     std::array::from_fn(|channel| {
-        let rise = (here.1[channel] - before.1[channel]) / (here.0 - before.0);
-        let next = (after.1[channel] - here.1[channel]) / (after.0 - here.0);
-        if rise * next > 0.0 { 2.0 * rise * next / (rise + next) } else { 0.0 }
+        let left_slope = (current.1[channel] - previous.1[channel]) / (current.0 - previous.0);
+        let right_slope = (next.1[channel] - current.1[channel]) / (next.0 - current.0);
+        if left_slope * right_slope > 0.0 { 2.0 * left_slope * right_slope / (left_slope + right_slope) } else { 0.0 }
     })
 }
 
-/// The colour at a place of the cycle.
-fn colour_at(stops: &[Stop], slopes: &[[f64; 3]], place: f64) -> u32 {
+/// Returns the packed color at `position` in the gradient.
+fn interpolate(stops: &[ColorStop], slopes: &[[f64; 3]], position: f64) -> u32 {
     let last = stops.len() - 1;
-    let (i, place) = match stops.iter().rposition(|stop| stop.0 <= place) {
-        Some(i) => (i, place),
-        None => (last, place + 1.0),
+    let (i, position) = match stops.iter().rposition(|stop| stop.0 <= position) {
+        Some(i) => (i, position),
+        None => (last, position + 1.0),
     };
-    let from = stop_after(stops, i, 0);
-    let to = stop_after(stops, i, 1);
-    let from_slopes = slopes[i];
-    let to_slopes = slopes[(i + 1) % stops.len()];
-    let span = to.0 - from.0;
-    let t = (place - from.0) / span;
+    let start_stop = cyclic_stop(stops, i, 0);
+    let end_stop = cyclic_stop(stops, i, 1);
+    let start_slopes = slopes[i];
+    let end_slopes = slopes[(i + 1) % stops.len()];
+    let segment_length = end_stop.0 - start_stop.0;
+    let t = (position - start_stop.0) / segment_length;
     let channels: [u32; 3] = std::array::from_fn(|channel| {
-        let start = Knot { value: from.1[channel], slope: from_slopes[channel] * span };
-        let end = Knot { value: to.1[channel], slope: to_slopes[channel] * span };
+        let start = HermiteKnot { value: start_stop.1[channel], slope: start_slopes[channel] * segment_length };
+        let end = HermiteKnot { value: end_stop.1[channel], slope: end_slopes[channel] * segment_length };
         hermite(t, &start, &end).clamp(0.0, 255.0).round_ties_even() as u32
     });
     channels[0] | channels[1] << 8 | channels[2] << 16
 }
 
-struct Knot {
+struct HermiteKnot {
     value: f64,
     slope: f64,
 }
 
-/// The cubic with these knots at t = 0 and t = 1.
-fn hermite(t: f64, start: &Knot, end: &Knot) -> f64 {
-    let rest = 1.0 - t;
-    let from = start.value * (1.0 + 2.0 * t) + start.slope * t;
-    let to = end.value * (1.0 + 2.0 * rest) - end.slope * rest;
-    rest * rest * from + t * t * to
+/// Evaluates the cubic Hermite spline that passes through `start` at t = 0 and `end` at t = 1.
+fn hermite(t: f64, start: &HermiteKnot, end: &HermiteKnot) -> f64 {
+    let one_minus_t = 1.0 - t;
+    let start_term = start.value * (1.0 + 2.0 * t) + start.slope * t;
+    let end_term = end.value * (1.0 + 2.0 * one_minus_t) - end.slope * one_minus_t;
+    one_minus_t * one_minus_t * start_term + t * t * end_term
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const STOPS: [Stop; 3] = [(0.125, [0, 0, 255]), (0.5, [255, 128, 0]), (0.75, [255, 0, 10])];
+    const STOPS: [ColorStop; 3] = [(0.125, [0, 0, 255]), (0.5, [255, 128, 0]), (0.75, [255, 0, 10])];
 
-    fn channels(colour: u32) -> [i32; 3] {
-        [0, 8, 16].map(|shift| (colour >> shift & 255) as i32)
+    fn unpack_rgb(color: u32) -> [i32; 3] {
+        [0, 8, 16].map(|shift| (color >> shift & 255) as i32)
     }
 
     #[test]
-    fn stops_keep_their_colours() {
-        let table = table(&STOPS);
-        for (place, colour) in STOPS {
-            assert_eq!(channels(table[(place * ENTRIES as f64) as usize]), colour.map(i32::from));
+    fn lut_reproduces_stop_colors() {
+        let lut = build_lut(&STOPS);
+        for (position, color) in STOPS {
+            assert_eq!(unpack_rgb(lut[(position * LUT_SIZE as f64) as usize]), color.map(i32::from));
         }
     }
 
     #[test]
-    fn neighbours_differ_by_little_all_the_way_round() {
-        let table = table(&STOPS);
-        for i in 0..ENTRIES {
-            let a = channels(table[i]);
-            let b = channels(table[(i + 1) % ENTRIES]);
-            assert!((0..3).all(|channel| (a[channel] - b[channel]).abs() <= 2), "{a:?} and {b:?} at {i}");
+    fn lut_is_continuous_including_wraparound() {
+        let lut = build_lut(&STOPS);
+        for i in 0..LUT_SIZE {
+            let color = unpack_rgb(lut[i]);
+            let next_color = unpack_rgb(lut[(i + 1) % LUT_SIZE]);
+            assert!(
+                (0..3).all(|channel| (color[channel] - next_color[channel]).abs() <= 2),
+                "{color:?} and {next_color:?} at {i}"
+            );
         }
     }
 }

@@ -1,27 +1,33 @@
-//! Places of pixels in the plane: the one definition that every host follows to the bit.
+//! Maps pixel coordinates to the complex plane. Every host must compute this mapping bit for bit.
 //!
-//! Pixel (i, j) of a W x H picture has re = centre + (i + 0.5 - W/2) * step and im = centre - (j + 0.5 - H/2) * step
-//! with step = width / W, all in f64, with a multiplication and then an addition (never fused). In a rotated image, the two
-//! offsets from the center are rotated before they are multiplied by the step.
+//! Pixel (i, j) of a W x H image is at:
+//!
+//! ```text
+//! re = center.re + (i + 0.5 - W/2) * spacing
+//! im = center.im - (j + 0.5 - H/2) * spacing
+//! ```
+//!
+//! Here `spacing = width / W`. All arithmetic is in f64, and the multiplication and addition are never fused. In a
+//! rotated image, the two offsets from the center are rotated before they are multiplied by the spacing.
 
-use crate::picture::Size;
+use crate::raster::Size;
 
 /// A rectangle of pixels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rect {
-    /// Column of its left edge.
+    /// Column of the left edge.
     pub left: u32,
-    /// Row of its top edge; row 0 is the top of the picture.
+    /// Row of the top edge. Row 0 is the top of the image.
     pub top: u32,
-    /// Pixels across.
+    /// Width in pixels.
     pub width: u32,
-    /// Pixels down.
+    /// Height in pixels.
     pub height: u32,
 }
 
 impl Rect {
-    /// Number of pixels.
-    pub fn pixels(&self) -> u64 {
+    /// Returns the number of pixels.
+    pub fn area(&self) -> u64 {
         self.size().area()
     }
 
@@ -32,14 +38,14 @@ impl Rect {
 
 /// A point of the complex plane.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Point {
+pub struct ComplexPoint {
     /// The real part.
     pub re: f64,
     /// The imaginary part.
     pub im: f64,
 }
 
-impl Point {
+impl ComplexPoint {
     pub(crate) const fn new(re: f64, im: f64) -> Self {
         Self { re, im }
     }
@@ -56,8 +62,8 @@ impl Rotation {
     /// No rotation.
     pub const NONE: Self = Self { sin: 0.0, cos: 1.0 };
 
-    /// Makes a rotation by an angle in degrees. Multiples of 90 are exact.
-    pub fn degrees(angle: f64) -> Self {
+    /// Creates a rotation from an angle in degrees. Multiples of 90 are exact.
+    pub fn from_degrees(angle: f64) -> Self {
         let angle = angle.rem_euclid(360.0);
         let (sin, cos) = libm::sincos((angle % 90.0).to_radians());
         (0..(angle / 90.0) as u32).fold(Self { sin, cos }, |Self { sin, cos }, _| Self { sin: cos, cos: -sin })
@@ -70,22 +76,22 @@ impl Rotation {
     }
 }
 
-/// A picture's grid of points.
+/// The positions of an image's samples in the complex plane.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Grid {
-    center: Point,
-    step: f64,
+pub struct SampleGrid {
+    center: ComplexPoint,
+    spacing: f64,
     half_width: f64,
     half_height: f64,
     rotation: Rotation,
 }
 
-impl Grid {
-    /// Makes the grid of a picture with this many columns and rows, whose rows span `width` on the real axis.
-    pub fn new(center: Point, width: f64, size: Size) -> Self {
+impl SampleGrid {
+    /// Creates a grid of `size` samples around `center` that spans `width` along the real axis.
+    pub fn new(center: ComplexPoint, width: f64, size: Size) -> Self {
         Self {
             center,
-            step: width / f64::from(size.width),
+            spacing: width / f64::from(size.width),
             half_width: f64::from(size.width) / 2.0,
             half_height: f64::from(size.height) / 2.0,
             rotation: Rotation::NONE,
@@ -98,13 +104,13 @@ impl Grid {
         Self { rotation, ..self }
     }
 
-    /// The point in column `i` and row `j`.
+    /// Returns the real and imaginary parts of the sample in column `i` and row `j`.
     #[inline(always)]
     pub fn point(&self, i: u32, j: u32) -> (f64, f64) {
         let right = f64::from(i) + 0.5 - self.half_width;
         let up = self.half_height - (f64::from(j) + 0.5);
         let (re, im) = self.rotation.to_plane(right, up);
-        (self.center.re + re * self.step, self.center.im + im * self.step)
+        (self.center.re + re * self.spacing, self.center.im + im * self.spacing)
     }
 }
 
@@ -113,16 +119,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_centre_lies_between_the_middle_pixels_and_row_0_is_on_top() {
-        let grid = Grid::new(Point::new(-0.5, 0.25), 3.0, Size::new(4, 2));
+    fn grid_is_centered_with_row_0_on_top() {
+        let grid = SampleGrid::new(ComplexPoint::new(-0.5, 0.25), 3.0, Size::new(4, 2));
         assert_eq!([grid.point(1, 0), grid.point(2, 1)], [(-0.875, 0.625), (-0.125, -0.125)]);
-        assert_eq!(grid.step, 0.75);
+        assert_eq!(grid.spacing, 0.75);
     }
 
     #[test]
-    fn a_quarter_turn_puts_the_positive_real_axis_on_top() {
-        let top =
-            |angle| Grid::new(Point::new(0.0, 0.0), 3.0, Size::square(3)).rotated(Rotation::degrees(angle)).point(1, 0);
-        assert_eq!([0.0, 90.0, -90.0, 540.0].map(top), [(0.0, 1.0), (1.0, 0.0), (-1.0, 0.0), (0.0, -1.0)]);
+    fn rotation_is_counterclockwise() {
+        let top_center = |angle| {
+            SampleGrid::new(ComplexPoint::new(0.0, 0.0), 3.0, Size::square(3))
+                .rotated(Rotation::from_degrees(angle))
+                .point(1, 0)
+        };
+        assert_eq!([0.0, 90.0, -90.0, 540.0].map(top_center), [(0.0, 1.0), (1.0, 0.0), (-1.0, 0.0), (0.0, -1.0)]);
     }
 }

@@ -1,10 +1,20 @@
-//! Escape times of z <- z² + c as a kernel: a task is a tile, and the sink joins tiles to a picture.
+//! The `mandelbrot` kernel, an escape-time renderer for z <- z² + c. Each task renders one tile, and the sink assembles
+//! the tiles into an image.
 //!
-//! # Layout
-//! `scene` reads the `options` into `params`, with `views`, `location` and `coloring` (`palettes`, `palette_file`), and `tiles` cuts the picture.
-//! `render` computes a tile: `escape` computes the points of the `grid`, with `shortcuts`, or `deep` those of a narrower picture, and `tile` holds them; `bands` compresses them. `limit`
-//! finds a limit of iterations, `shading` darkens what is near the set, and `samples` averages the points of a pixel. `plan` describes a picture before it is computed, and `sink`
-//! writes it. `zoom` is the kernel for films, whose colours follow a `ramp`. `sheet` is a map, of which hosts send `heights` that can be coloured again and again.
+//! # Modules
+//!
+//! - Options: `scene` resolves the `options` into `params`, using preset `views`, `location` files and the color
+//!   options in `coloring`.
+//! - Planning: `iteration_limit` chooses an iteration limit, `tiling` divides the image, and `plan` describes the
+//!   tasks.
+//! - Iteration: `grid` maps samples to the complex plane. `escape` iterates them in f64, skipping the interior points
+//!   that `shortcuts` detects. `deep` iterates deep zooms by perturbation.
+//! - Color: `palettes` converts iteration counts to colors with a `gradient`, which may come from a `palette_file`.
+//! - Rendering: `render` produces a tile's result in the layout that `tile` defines. It applies `shading` and
+//!   `supersampling`, and `bands` compresses the pixels.
+//! - Output: `sink` writes the image, `tile_files` writes individual tiles, and `preview` downscales them.
+//! - Video: `zoom` is the kernel for zoom videos, whose colors follow a `ramp`.
+//! - Explorer: `sheet` computes the tiles of `titan explore`, each as an `iteration_buffer` that can be recolored.
 
 mod bands;
 mod coloring;
@@ -13,8 +23,8 @@ mod deep;
 pub mod escape;
 mod gradient;
 pub mod grid;
-pub mod heights;
-mod limit;
+pub mod iteration_buffer;
+mod iteration_limit;
 mod location;
 mod options;
 mod palette_file;
@@ -24,28 +34,28 @@ mod plan;
 mod preview;
 mod ramp;
 mod render;
-mod samples;
 pub mod scene;
 mod shading;
 pub mod sheet;
 mod shortcuts;
 mod sink;
+mod supersampling;
 pub(crate) mod tile;
 mod tile_files;
-pub mod tiles;
+pub mod tiling;
 pub mod views;
 pub mod zoom;
 
 use crate::simd::Simd;
-use crate::{Compute, ComputeError, Kernel, OptionError, OptionSpec, OutputSpec, Plan, Request};
+use crate::{Compute, ComputeError, Kernel, KernelPlan, OptionError, OptionSpec, OutputSpec, PlanRequest};
 pub use deep::Minibrot;
 pub use options::FORMAT_2;
-pub use palettes::NAMES as PALETTE_NAMES;
-use params::Params;
-use plan::Picture;
-pub use render::Tiles;
-use scene::Scene;
-use sheet::Surface;
+pub use palettes::BUILTIN_NAMES as PALETTE_NAMES;
+use params::ImageParams;
+use plan::ImagePlan;
+pub use render::TileRenderer;
+use scene::FractalScene;
+use sheet::SheetRenderer;
 
 /// The Mandelbrot kernel.
 #[derive(Debug, Clone, Copy)]
@@ -80,19 +90,19 @@ impl Kernel for Mandelbrot {
         options::OUTPUTS
     }
 
-    fn plan(&self, request: &Request) -> Result<Box<dyn Plan>, OptionError> {
-        let Scene { params, description, notices, orbit, .. } = Scene::of(request)?;
-        Ok(Box::new(Picture { params, outputs: request.outputs.clone(), description, notices, orbit }))
+    fn plan(&self, request: &PlanRequest) -> Result<Box<dyn KernelPlan>, OptionError> {
+        let FractalScene { params, location_text, notices, orbit, .. } = FractalScene::from_request(request)?;
+        Ok(Box::new(ImagePlan { params, outputs: request.outputs.clone(), location_text, notices, orbit }))
     }
 
-    fn planning(&self) -> &'static str {
-        limit::SEARCHING
+    fn planning_message(&self) -> &'static str {
+        iteration_limit::PLANNING_MESSAGE
     }
 
     fn load(&self, params: &[u8]) -> Result<Box<dyn Compute>, ComputeError> {
-        if let Some(surface) = Surface::load(params) {
-            return Ok(Box::new(surface?));
+        if let Some(renderer) = SheetRenderer::decode(params) {
+            return Ok(Box::new(renderer?));
         }
-        Ok(Box::new(Tiles::new(Params::decode(params)?, Simd::chosen())))
+        Ok(Box::new(TileRenderer::new(ImageParams::decode(params)?, Simd::selected())))
     }
 }

@@ -3,25 +3,27 @@
 use super::{palettes, views};
 use crate::{OptionSpec, OutputKind, OutputSpec};
 
-/// Internal option for a batch that was stored in format 1 or 2. It keeps that format's arithmetic, defaults, colors and encodings, so
-/// that results from before and after an upgrade match.
+/// Internal option that is set when resuming a batch stored in format 1 or 2.
+///
+/// It selects the arithmetic, defaults, colors and encodings of those formats, so that results from before and after an
+/// upgrade match.
 pub const FORMAT_2: &str = "format-2";
 
-/// Name of the option for the picture.
-pub(super) const PICTURE: &str = "output";
+/// Name of the option for the output image.
+pub(super) const IMAGE_OUTPUT: &str = "output";
 
-/// Name of the option for one picture for each tile.
-pub(super) const TILES_DIR: &str = "tiles-dir";
+/// Name of the option for the directory that receives one image per tile.
+pub(super) const TILES_DIR_OUTPUT: &str = "tiles-dir";
 
-/// Name of the option for counts.
-pub(super) const COUNTS: &str = "counts";
+/// Name of the option for the NumPy file of iteration counts.
+pub(super) const COUNTS_OUTPUT: &str = "counts";
 
-/// Name of the option for a `.kfr` file.
-pub(super) const SAVE_LOCATION: &str = "save-location";
+/// Name of the option for the `.kfr` location file.
+pub(super) const LOCATION_OUTPUT: &str = "save-location";
 
 pub(super) const ENTRY: OptionSpec = OptionSpec {
     name: "entry",
-    value: "NAME",
+    value_name: "NAME",
     default: None,
     help: "Entry of a Fractint .par file, by name or number [default: the first Mandelbrot entry]",
     choices: &[],
@@ -29,7 +31,7 @@ pub(super) const ENTRY: OptionSpec = OptionSpec {
 
 pub(super) const ROTATE: OptionSpec = OptionSpec {
     name: "rotate",
-    value: "DEGREES",
+    value_name: "DEGREES",
     default: Some("0"),
     help: "Angle by which the image is rotated counterclockwise",
     choices: &[],
@@ -37,7 +39,7 @@ pub(super) const ROTATE: OptionSpec = OptionSpec {
 
 pub(super) const GRADIENT: OptionSpec = OptionSpec {
     name: "gradient",
-    value: "NAME",
+    value_name: "NAME",
     default: None,
     help: "Gradient of an Ultra Fractal .ugr file, by name or number [default: the first]",
     choices: &[],
@@ -45,7 +47,7 @@ pub(super) const GRADIENT: OptionSpec = OptionSpec {
 
 pub(super) const COLOR_DENSITY: OptionSpec = OptionSpec {
     name: "color-density",
-    value: "FACTOR",
+    value_name: "FACTOR",
     default: Some("1"),
     help: "How often the gradient repeats, relative to the palette's default. Use a value below 1 if the colors are noisy",
     choices: &[],
@@ -53,7 +55,7 @@ pub(super) const COLOR_DENSITY: OptionSpec = OptionSpec {
 
 pub(super) const COLOR_OFFSET: OptionSpec = OptionSpec {
     name: "color-offset",
-    value: "FRACTION",
+    value_name: "FRACTION",
     default: Some("0"),
     help: "Shift of the colors, as a fraction of the gradient",
     choices: &[],
@@ -63,14 +65,14 @@ pub(super) const COLOR_OFFSET: OptionSpec = OptionSpec {
 pub(super) static OPTIONS: &[OptionSpec] = &[
     OptionSpec {
         name: "view",
-        value: "NAME",
+        value_name: "NAME",
         default: Some("full"),
         help: "Preset location. Use --center, --width or --iterations to override the preset's settings",
         choices: views::NAMES,
     },
     OptionSpec {
         name: "location",
-        value: "FILE",
+        value_name: "FILE",
         default: None,
         help: "Read the parameters from a PNG rendered by Titan, or the location from a file of Kalles Fraktaler (.kfr), \
             Fraktaler-3 or rust-fractal (.toml), or Fractint (.par). Other options override the file",
@@ -79,23 +81,29 @@ pub(super) static OPTIONS: &[OptionSpec] = &[
     ENTRY,
     OptionSpec {
         name: "center",
-        value: "RE,IM",
+        value_name: "RE,IM",
         default: None,
         help: "Center of the image, such as -0.746,0.102, in arbitrary precision",
         choices: &[],
     },
     OptionSpec {
         name: "width",
-        value: "W",
+        value_name: "W",
         default: None,
         help: "Width of the image in the complex plane (minimum: 1e-5000)",
         choices: &[],
     },
     ROTATE,
-    OptionSpec { name: "size", value: "WxH", default: Some("4096x4096"), help: "Image size in pixels", choices: &[] },
+    OptionSpec {
+        name: "size",
+        value_name: "WxH",
+        default: Some("4096x4096"),
+        help: "Image size in pixels",
+        choices: &[],
+    },
     OptionSpec {
         name: "iterations",
-        value: "N",
+        value_name: "N",
         default: None,
         help: "Maximum number of iterations per point, or `auto` to let Titan choose. Points that reach the limit \
             count as inside the set. The default comes from the --location file or the --view preset (1000 for \
@@ -104,7 +112,7 @@ pub(super) static OPTIONS: &[OptionSpec] = &[
     },
     OptionSpec {
         name: "tiles",
-        value: "COLSxROWS",
+        value_name: "COLSxROWS",
         default: Some("auto"),
         help: "Tile grid, with one task per tile. With `auto`, Titan chooses a grid based on the image size and the \
             number of slots, and the hosts compress the tiles",
@@ -112,7 +120,7 @@ pub(super) static OPTIONS: &[OptionSpec] = &[
     },
     OptionSpec {
         name: "samples",
-        value: "N",
+        value_name: "N",
         default: Some("1"),
         help: "Samples per pixel for antialiasing, such as 4, 9 or 16; render time grows in proportion. The --counts \
             file stores the lowest iteration count among each pixel's samples",
@@ -120,7 +128,7 @@ pub(super) static OPTIONS: &[OptionSpec] = &[
     },
     OptionSpec {
         name: "from-count",
-        value: "N",
+        value_name: "N",
         default: None,
         help: "Iteration count at which the palette starts. To match colors across images, use the same value for each \
             image [default: the lowest count in the image for deep zooms, otherwise 0]",
@@ -128,12 +136,12 @@ pub(super) static OPTIONS: &[OptionSpec] = &[
     },
     OptionSpec {
         name: "palette",
-        value: "NAME|FILE",
+        value_name: "NAME|FILE",
         default: Some("ultra"),
         help: "Built-in palette, or a gradient file: Fractint .map, Ultra Fractal .ugr, GIMP .gpl or \
             Kalles Fraktaler .kfp. The `titan` palette maps iteration count n to RGB (5n, 13n, 23n) mod 256; the other \
             palettes are smooth. `ink` and `relief` darken points near the set and look best with --samples 9",
-        choices: palettes::NAMES,
+        choices: palettes::BUILTIN_NAMES,
     },
     GRADIENT,
     COLOR_DENSITY,
@@ -143,33 +151,33 @@ pub(super) static OPTIONS: &[OptionSpec] = &[
 /// The options that name outputs.
 pub(super) static OUTPUTS: &[OutputSpec] = &[
     OutputSpec {
-        name: PICTURE,
+        name: IMAGE_OUTPUT,
         short: Some('o'),
-        value: "FILE",
+        value_name: "FILE",
         default: Some("mandelbrot.png"),
         kind: OutputKind::File,
         help: "Output image. The extension selects the format: .png, .jpg, .webp or .tiff",
     },
     OutputSpec {
-        name: SAVE_LOCATION,
+        name: LOCATION_OUTPUT,
         short: None,
-        value: "FILE.kfr",
+        value_name: "FILE.kfr",
         default: None,
         kind: OutputKind::File,
         help: "Also write the parameters as a Kalles Fraktaler location",
     },
     OutputSpec {
-        name: TILES_DIR,
+        name: TILES_DIR_OUTPUT,
         short: None,
-        value: "DIR",
+        value_name: "DIR",
         default: None,
-        kind: OutputKind::Folder,
+        kind: OutputKind::Directory,
         help: "Also write each tile to this directory as tile-ROW-COL.png",
     },
     OutputSpec {
-        name: COUNTS,
+        name: COUNTS_OUTPUT,
         short: None,
-        value: "FILE.npy",
+        value_name: "FILE.npy",
         default: None,
         kind: OutputKind::File,
         help: "Also write the iteration counts as a uint32 NumPy array of shape (H, W); missing tiles are filled with \

@@ -1,42 +1,43 @@
-//! Palettes that `--palette` names: they turn escapes into colours.
+//! The built-in palettes, and the conversion of iteration counts to colors.
 //!
-//! Smooth palettes go through a cyclic gradient with the logarithm of a continuous count. All of it is f64 arithmetic
-//! without fused operations and without a library's `log`, so that colours are the same to the bit everywhere.
+//! By default, a palette indexes a cyclic gradient with the logarithm of the smooth iteration count. The arithmetic
+//! uses neither fused operations nor a library's `log`, so colors are bit-identical on every machine.
 
-use super::escape::{Batch, TWO_TO_52, integer};
-use super::gradient::{self, ENTRIES, Stop, Table};
-use super::ramp::Ramp;
+use super::escape::{PixelBatch, TWO_POW_52, round_to_u64};
+use super::gradient::{self, ColorStop, GradientLut, LUT_SIZE};
+use super::ramp::PaletteRamp;
 
-/// The most points that are coloured in one go.
-pub(super) const MOST_POINTS: usize = 64;
+/// Maximum number of samples that [`Palette::colorize`] handles per call.
+pub(super) const MAX_BATCH_LEN: usize = 64;
 
-/// Names of the palettes, the default first. A palette's number in this list is part of the parameters' encoding.
-pub static NAMES: &[&str] = &["ultra", "titan", "gray", "fire", "ice", "twilight", "ink", "relief"];
+/// Names of the built-in palettes, starting with the default. The order is part of the parameter encoding.
+pub static BUILTIN_NAMES: &[&str] = &["ultra", "titan", "gray", "fire", "ice", "twilight", "ink", "relief"];
 
-/// Number of palettes that colour a point by itself, and so suit films. The others darken what is near the set.
-const PLAIN: usize = 6;
+/// Number of palettes at the start of [`BUILTIN_NAMES`] that color each sample independently, as videos require. The
+/// rest apply distance shading.
+const UNSHADED_PALETTE_COUNT: usize = 6;
 
-/// Names of the palettes for films.
-pub(super) static NAMES_FOR_FILMS: &[&str] = NAMES.split_at(PLAIN).0;
+/// Names of the palettes that videos support.
+pub(super) static VIDEO_PALETTE_NAMES: &[&str] = BUILTIN_NAMES.split_at(UNSHADED_PALETTE_COUNT).0;
 
-/// Cycles of the gradient for each doubling of the count.
+/// Gradient cycles per doubling of the iteration count.
 pub(super) const CYCLES_PER_DOUBLING: f64 = 0.5;
 
-/// Cycles of the gradient for each unit of the count's square root.
-const CYCLES_PER_ROOT: f64 = 0.1;
+/// Gradient cycles per unit of the square root of the iteration count.
+const CYCLES_PER_SQRT: f64 = 0.1;
 
-/// Place in the cycle of a count of 1: chosen so that points far from the set are dark.
-pub(super) const FIRST_PLACE: f64 = 0.8125;
+/// Gradient position of an iteration count of 1, chosen so that points far from the set are dark.
+pub(super) const BASE_OFFSET: f64 = 0.8125;
 
-const ULTRA: &[Stop] = &[
+const ULTRA: &[ColorStop] = &[
     (0.0, [0, 7, 100]),
     (0.16, [32, 107, 203]),
     (0.42, [237, 255, 255]),
     (0.6425, [255, 170, 0]),
     (0.8575, [0, 2, 0]),
 ];
-const GRAY: &[Stop] = &[(0.0, [16, 16, 16]), (0.5, [250, 250, 250])];
-const FIRE: &[Stop] = &[
+const GRAY: &[ColorStop] = &[(0.0, [16, 16, 16]), (0.5, [250, 250, 250])];
+const FIRE: &[ColorStop] = &[
     (0.0, [20, 2, 6]),
     (0.25, [150, 14, 8]),
     (0.5, [246, 108, 12]),
@@ -44,9 +45,9 @@ const FIRE: &[Stop] = &[
     (0.78, [255, 250, 220]),
     (0.9, [120, 50, 30]),
 ];
-const ICE: &[Stop] =
+const ICE: &[ColorStop] =
     &[(0.0, [4, 10, 38]), (0.25, [14, 74, 140]), (0.5, [86, 186, 220]), (0.7, [240, 252, 255]), (0.86, [92, 120, 190])];
-const TWILIGHT: &[Stop] = &[
+const TWILIGHT: &[ColorStop] = &[
     (0.0, [24, 12, 50]),
     (0.2, [84, 36, 122]),
     (0.4, [210, 84, 120]),
@@ -56,8 +57,8 @@ const TWILIGHT: &[Stop] = &[
     (0.92, [22, 44, 92]),
 ];
 
-const INK: &[Stop] = &[(0.0, [255, 255, 255])];
-const RELIEF: &[Stop] = &[
+const INK: &[ColorStop] = &[(0.0, [255, 255, 255])];
+const RELIEF: &[ColorStop] = &[
     (0.0, [250, 232, 196]),
     (0.25, [236, 170, 110]),
     (0.5, [196, 110, 110]),
@@ -65,36 +66,36 @@ const RELIEF: &[Stop] = &[
     (0.85, [196, 214, 214]),
 ];
 
-/// The colours that a person has chosen.
+/// The palette that the user selected.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Colours {
-    /// The palette with this number in the list.
-    Named(usize),
-    /// A gradient from a file.
-    Own(Vec<Stop>),
+pub enum PaletteSource {
+    /// The palette at this index in the list of built-in palettes.
+    Builtin(usize),
+    /// A gradient from a palette file.
+    Custom(Vec<ColorStop>),
 }
 
-impl Colours {
-    /// True if points near the set are darker than others.
-    pub(super) fn are_shaded(&self) -> bool {
-        matches!(self, Self::Named(number) if *number >= PLAIN)
+impl PaletteSource {
+    /// Returns true if the palette uses distance shading, which darkens points near the set.
+    pub(super) fn is_shaded(&self) -> bool {
+        matches!(self, Self::Builtin(index) if *index >= UNSHADED_PALETTE_COUNT)
     }
 
-    /// True for the palette that computes colors from the count, without a gradient.
-    pub(super) fn are_counted(&self) -> bool {
-        matches!(self, Self::Named(number) if NAMES[*number] == "titan")
+    /// Returns true for the `titan` palette, which computes colors modulo 256 and has no gradient.
+    pub(super) fn is_modulo(&self) -> bool {
+        matches!(self, Self::Builtin(index) if BUILTIN_NAMES[*index] == "titan")
     }
 }
 
-/// The function of the iteration count that selects a color.
+/// The function that is applied to an iteration count to get a gradient position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Transfer {
+pub(super) enum TransferFunction {
     Logarithm,
     Linear,
     SquareRoot,
 }
 
-impl Transfer {
+impl TransferFunction {
     /// All functions with their names. The order is part of the parameter encoding.
     pub(super) const ALL: [(Self, &str); 3] =
         [(Self::Logarithm, "log"), (Self::Linear, "linear"), (Self::SquareRoot, "sqrt")];
@@ -102,41 +103,41 @@ impl Transfer {
 
 /// Maps an iteration count to the position `transfer(count) * density + offset` in a gradient, in cycles.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) struct Mapping {
-    pub(super) transfer: Transfer,
+pub(super) struct ColorMapping {
+    pub(super) transfer: TransferFunction,
     pub(super) density: f64,
     pub(super) offset: f64,
 }
 
-impl Mapping {
-    pub(super) const DEFAULT: Self = Self { transfer: Transfer::Logarithm, density: 1.0, offset: 0.0 };
+impl ColorMapping {
+    pub(super) const DEFAULT: Self = Self { transfer: TransferFunction::Logarithm, density: 1.0, offset: 0.0 };
 
     pub(super) fn is_valid(&self) -> bool {
         self.density > 0.0 && self.density.is_finite() && (0.0..=1.0).contains(&self.offset)
     }
 }
 
-/// A palette, ready to colour points. The inside of the set is black in each of them.
+/// A palette with its lookup table built, ready to color samples. The interior of the set is always black.
 #[derive(Debug)]
 pub(super) enum Palette {
-    /// rgb = (5n, 13n, 23n) mod 256 for a count of n.
-    Counted,
-    /// A gradient, gone through with a function of the count.
-    Smooth(Table, Mapping),
-    /// A gradient, gone through as a line says.
-    Ramped(Table, Mapping, Ramp),
+    /// Maps the count n to RGB (5n, 13n, 23n) mod 256.
+    Modulo,
+    /// A gradient indexed by the mapping's transfer function.
+    Gradient(GradientLut, ColorMapping),
+    /// A gradient indexed by a piecewise-linear ramp, which replaces the mapping's transfer function.
+    RampGradient(GradientLut, ColorMapping, PaletteRamp),
     /// A gradient indexed by the square root of the count.
-    Rooted(Table),
+    SqrtGradient(GradientLut),
 }
 
 impl Palette {
-    pub(super) fn new(colours: &Colours, mapping: Mapping) -> Self {
-        let number = match colours {
-            Colours::Named(number) => *number,
-            Colours::Own(stops) => return Self::Smooth(gradient::table(stops), mapping),
+    pub(super) fn new(source: &PaletteSource, mapping: ColorMapping) -> Self {
+        let index = match source {
+            PaletteSource::Builtin(index) => *index,
+            PaletteSource::Custom(stops) => return Self::Gradient(gradient::build_lut(stops), mapping),
         };
-        let stops = match NAMES[number] {
-            "titan" => return Self::Counted,
+        let stops = match BUILTIN_NAMES[index] {
+            "titan" => return Self::Modulo,
             "gray" => GRAY,
             "fire" => FIRE,
             "ice" => ICE,
@@ -145,91 +146,108 @@ impl Palette {
             "relief" => RELIEF,
             _ => ULTRA,
         };
-        Self::Smooth(gradient::table(stops), mapping)
+        Self::Gradient(gradient::build_lut(stops), mapping)
     }
 
-    /// Makes the palette of a film, in which a point has one colour at all depths.
-    pub(super) fn of_film(colours: &Colours, mapping: Mapping, ramp: Option<Ramp>) -> Self {
-        match (Self::new(colours, mapping), ramp) {
-            (Self::Smooth(table, mapping), Some(ramp)) => Self::Ramped(table, mapping, ramp),
-            (Self::Smooth(table, _), None) => Self::Rooted(table),
+    /// Creates the palette of a video, in which a point keeps its color at every zoom depth.
+    pub(super) fn for_video(source: &PaletteSource, mapping: ColorMapping, ramp: Option<PaletteRamp>) -> Self {
+        match (Self::new(source, mapping), ramp) {
+            (Self::Gradient(lut, mapping), Some(ramp)) => Self::RampGradient(lut, mapping, ramp),
+            (Self::Gradient(lut, _), None) => Self::SqrtGradient(lut),
             (other, _) => other,
         }
     }
 
-    /// Sets `colours` (as 0x00BBGGRR) to those of at most [`MOST_POINTS`] points. A count of `limit` means that the
-    /// point never escaped.
+    /// Writes the color of each sample in `batch` to `colors`, packed as 0x00BBGGRR.
+    ///
+    /// The batch holds at most [`MAX_BATCH_LEN`] samples. A count of `max_iterations` means that the sample did not
+    /// escape.
     #[inline(always)]
-    pub(super) fn colour(&self, batch: Batch<'_>, limit: u32, colours: &mut [u32]) {
+    pub(super) fn colorize(&self, batch: PixelBatch<'_>, max_iterations: u32, colors: &mut [u32]) {
         match self {
-            Self::Counted => {
-                for (colour, &count) in colours.iter_mut().zip(batch.count) {
-                    *colour = if count < limit { counted(count) } else { 0 };
+            Self::Modulo => {
+                for (color, &count) in colors.iter_mut().zip(batch.counts) {
+                    *color = if count < max_iterations { modulo_color(count) } else { 0 };
                 }
             }
-            Self::Smooth(table, mapping) => match mapping.transfer {
-                Transfer::Logarithm => {
-                    colour_smoothly((table, mapping), batch, limit, colours, |count| log2(count) * CYCLES_PER_DOUBLING);
+            Self::Gradient(lut, mapping) => match mapping.transfer {
+                TransferFunction::Logarithm => {
+                    colorize_smooth((lut, mapping), batch, max_iterations, colors, |count| {
+                        log2(count) * CYCLES_PER_DOUBLING
+                    });
                 }
-                Transfer::Linear => colour_smoothly((table, mapping), batch, limit, colours, |count| count),
-                Transfer::SquareRoot => colour_smoothly((table, mapping), batch, limit, colours, f64::sqrt),
+                TransferFunction::Linear => {
+                    colorize_smooth((lut, mapping), batch, max_iterations, colors, |count| count);
+                }
+                TransferFunction::SquareRoot => {
+                    colorize_smooth((lut, mapping), batch, max_iterations, colors, f64::sqrt);
+                }
             },
-            Self::Rooted(table) => {
-                colour_smoothly((table, &Mapping::DEFAULT), batch, limit, colours, |count| {
-                    count.sqrt() * CYCLES_PER_ROOT
+            Self::SqrtGradient(lut) => {
+                colorize_smooth((lut, &ColorMapping::DEFAULT), batch, max_iterations, colors, |count| {
+                    count.sqrt() * CYCLES_PER_SQRT
                 });
             }
-            Self::Ramped(table, mapping, ramp) => {
-                let mut near = 0;
-                colour_smoothly((table, mapping), batch, limit, colours, |count| ramp.place(count, &mut near));
+            Self::RampGradient(lut, mapping, ramp) => {
+                let mut segment_hint = 0;
+                colorize_smooth((lut, mapping), batch, max_iterations, colors, |count| {
+                    ramp.position_at(count, &mut segment_hint)
+                });
             }
         }
     }
 }
 
-fn counted(count: u32) -> u32 {
+fn modulo_color(count: u32) -> u32 {
     let channel = |factor: u32| count.wrapping_mul(factor) & 255;
     channel(5) | channel(13) << 8 | channel(23) << 16
 }
 
 #[inline(always)]
-fn colour_smoothly(
-    (table, mapping): (&[u32; ENTRIES], &Mapping),
-    batch: Batch<'_>,
-    limit: u32,
-    colours: &mut [u32],
+fn colorize_smooth(
+    (lut, mapping): (&[u32; LUT_SIZE], &ColorMapping),
+    batch: PixelBatch<'_>,
+    max_iterations: u32,
+    colors: &mut [u32],
     mut transfer: impl FnMut(f64) -> f64,
 ) {
     let density = mapping.density;
-    let offset = mapping.offset + FIRST_PLACE;
-    let mut entries = [0u64; MOST_POINTS];
-    for ((entry, &steps), &magnitude) in entries.iter_mut().zip(batch.steps).zip(batch.magnitude) {
-        // The number of the table's entry, to be taken modulo its length.
-        *entry = integer((transfer(continuous_count(steps, magnitude)) * density + offset) * ENTRIES as f64);
+    let offset = mapping.offset + BASE_OFFSET;
+    let mut lut_indices = [0u64; MAX_BATCH_LEN];
+    for ((lut_index, &total_iterations), &magnitude_squared) in
+        lut_indices.iter_mut().zip(batch.total_iterations).zip(batch.magnitudes_squared)
+    {
+        // The index is reduced modulo the table size in the next loop.
+        *lut_index = round_to_u64(
+            (transfer(smooth_count(total_iterations, magnitude_squared)) * density + offset) * LUT_SIZE as f64,
+        );
     }
-    for ((colour, &entry), &count) in colours.iter_mut().zip(&entries).zip(batch.count) {
-        *colour = if count < limit { table[entry as usize % ENTRIES] } else { 0 };
+    for ((color, &lut_index), &count) in colors.iter_mut().zip(&lut_indices).zip(batch.counts) {
+        *color = if count < max_iterations { lut[lut_index as usize % LUT_SIZE] } else { 0 };
     }
 }
 
-/// The count as a continuous function of the point, at least 1: one more step squares |z|², which adds 1 to the first
-/// term and to the second.
+/// Returns the smooth (normalized) iteration count, which is at least 1. `magnitude_squared` is the final |z|².
+///
+/// One more iteration squares |z|², which adds 1 to both `total_iterations` and log2(log2(|z|²)). Their difference is
+/// therefore continuous across the image.
 #[inline(always)]
-pub(super) fn continuous_count(steps: f64, magnitude: f64) -> f64 {
-    let count = steps + 5.0 - log2(log2(magnitude));
+pub(super) fn smooth_count(total_iterations: f64, magnitude_squared: f64) -> f64 {
+    let count = total_iterations + 5.0 - log2(log2(magnitude_squared));
     if count > 1.0 { count } else { 1.0 }
 }
 
-/// log2 to within 5e-5, exact at powers of two and continuous there, for normal numbers of at least 1.
+/// Approximates log2 to within 5e-5, for normal numbers of at least 1. The result is exact and continuous at powers of
+/// two.
 ///
-/// The exponent, and for the mantissa 1 + t the interpolation of log2 in the Chebyshev points of
-/// t (1 + (1 - t) (a + b t + c t² + d t³)).
+/// The result is the exponent plus the logarithm of the mantissa 1 + t. That logarithm is approximated by the
+/// polynomial t (1 + (1 - t) (a + b t + c t² + d t³)), fitted at Chebyshev nodes.
 #[inline(always)]
 fn log2(value: f64) -> f64 {
-    const MANTISSA: u64 = (1 << 52) - 1;
+    const MANTISSA_MASK: u64 = (1 << 52) - 1;
     let bits = value.to_bits();
-    let exponent = f64::from_bits(TWO_TO_52.to_bits() | bits >> 52) - (TWO_TO_52 + 1023.0);
-    let t = f64::from_bits(bits & MANTISSA | 1f64.to_bits()) - 1.0;
+    let exponent = f64::from_bits(TWO_POW_52.to_bits() | bits >> 52) - (TWO_POW_52 + 1023.0);
+    let t = f64::from_bits(bits & MANTISSA_MASK | 1f64.to_bits()) - 1.0;
     let cubic = 0.442_418_578_542 + t * (-0.269_578_014_949 + t * (0.150_533_196_599 + t * -0.044_873_955_263));
     exponent + t * (1.0 + (1.0 - t) * cubic)
 }
@@ -239,24 +257,39 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
+    const MAX_ITERATIONS: u32 = 1000;
+    const TITAN_PALETTE_INDEX: usize = 1;
+
     proptest! {
         #[test]
-        fn log2_is_near_the_logarithm(value in 1.0..1e12f64) {
+        fn log2_matches_libm_within_tolerance(value in 1.0..1e12f64) {
             prop_assert!((log2(value) - libm::log2(value)).abs() < 6e-5);
         }
 
         #[test]
-        fn any_magnitude_has_a_colour(steps in 1.0..4e9f64, magnitude in 4.0..1e300f64) {
-            let count = continuous_count(steps, magnitude);
-            prop_assert!(count >= 1.0 && count < steps + 5.0);
+        fn smooth_count_is_bounded_for_any_magnitude(
+            total_iterations in 1.0..4e9f64,
+            magnitude_squared in 4.0..1e300f64,
+        ) {
+            let count = smooth_count(total_iterations, magnitude_squared);
+            prop_assert!(count >= 1.0 && count < total_iterations + 5.0);
         }
     }
 
-    fn colours(number: usize, count: u32, magnitude: f64) -> u32 {
-        let mut colours = [0];
-        let batch = Batch { index: &[0], count: &[count], steps: &[f64::from(count) + 2.0], magnitude: &[magnitude] };
-        Palette::new(&Colours::Named(number), Mapping::DEFAULT).colour(batch, 1000, &mut colours);
-        colours[0]
+    fn sample_color(palette_index: usize, count: u32, magnitude_squared: f64) -> u32 {
+        let mut colors = [0];
+        let batch = PixelBatch {
+            indices: &[0],
+            counts: &[count],
+            total_iterations: &[f64::from(count) + 2.0],
+            magnitudes_squared: &[magnitude_squared],
+        };
+        Palette::new(&PaletteSource::Builtin(palette_index), ColorMapping::DEFAULT).colorize(
+            batch,
+            MAX_ITERATIONS,
+            &mut colors,
+        );
+        colors[0]
     }
 
     #[test]
@@ -265,34 +298,37 @@ mod tests {
     }
 
     #[test]
-    fn every_palette_has_colours_of_its_own_and_a_black_inside() {
+    fn palettes_have_distinct_colors_and_black_interior() {
         let mut seen = vec![0];
-        for (number, name) in NAMES.iter().enumerate() {
-            assert_eq!(colours(number, 1000, 1.0), 0, "{name}");
-            let outside = colours(number, 17, 70000.0);
-            assert!(!seen.contains(&outside), "{name}");
-            seen.push(outside);
+        for (palette_index, name) in BUILTIN_NAMES.iter().enumerate() {
+            assert_eq!(sample_color(palette_index, MAX_ITERATIONS, 1.0), 0, "{name}");
+            let exterior_color = sample_color(palette_index, 17, 70000.0);
+            assert!(!seen.contains(&exterior_color), "{name}");
+            seen.push(exterior_color);
         }
     }
 
     #[test]
-    fn titan_counts() {
-        assert_eq!(colours(1, 100, 70000.0).to_le_bytes(), [244, 20, 252, 0]);
+    fn titan_palette_multiplies_count_modulo_256() {
+        assert_eq!(sample_color(TITAN_PALETTE_INDEX, 100, 70000.0).to_le_bytes(), [244, 20, 252, 0]);
     }
 
     #[test]
-    fn colours_are_continuous_where_one_more_step_is_needed() {
-        let sooner = continuous_count(10.0, 65536.0 * 65536.0);
-        let later = continuous_count(11.0, 65536.0 * 65536.0 * 65536.0 * 65536.0);
-        assert!((sooner - later).abs() < 1e-9);
+    fn smooth_count_is_continuous_across_iterations() {
+        let at_10_iterations = smooth_count(10.0, 65536.0 * 65536.0);
+        let at_11_iterations = smooth_count(11.0, 65536.0 * 65536.0 * 65536.0 * 65536.0);
+        assert!((at_10_iterations - at_11_iterations).abs() < 1e-9);
     }
 
     #[test]
-    fn colours_are_the_same_everywhere() {
-        let entries = [(3.0, 1e5), (77.0, 66000.5), (1500.0, 3e9), (1e6, 1e300)].map(|(steps, magnitude)| {
-            integer((log2(continuous_count(steps, magnitude)) * CYCLES_PER_DOUBLING + FIRST_PLACE) * ENTRIES as f64)
-                & 0xffff_ffff
-        });
-        assert_eq!(entries, [7384, 16201, 24936, 44148]);
+    fn lut_indices_match_golden_values() {
+        let lut_indices =
+            [(3.0, 1e5), (77.0, 66000.5), (1500.0, 3e9), (1e6, 1e300)].map(|(total_iterations, magnitude_squared)| {
+                round_to_u64(
+                    (log2(smooth_count(total_iterations, magnitude_squared)) * CYCLES_PER_DOUBLING + BASE_OFFSET)
+                        * LUT_SIZE as f64,
+                ) & 0xffff_ffff
+            });
+        assert_eq!(lut_indices, [7384, 16201, 24936, 44148]);
     }
 }

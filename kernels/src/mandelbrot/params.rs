@@ -1,354 +1,368 @@
-//! Parameters that define a picture, their bounds, and their fixed binary encoding.
+//! The parameters that define an image, with their validation and their stable binary encoding.
 
-use super::deep::{BYTES_PER_STEP, Place};
-use super::gradient::{MOST_STOPS, Stop};
-use super::grid::{Grid, Point, Rect, Rotation};
-use super::palettes::{self, Colours, Mapping, Transfer};
-use super::samples::MOST_ACROSS;
-use super::tile::Layout;
-use super::tiles::{MOST_TILES, Tiling};
+use super::deep::{BYTES_PER_ORBIT_ITERATION, DeepLocation};
+use super::gradient::{ColorStop, MAX_STOPS};
+use super::grid::{ComplexPoint, Rect, Rotation, SampleGrid};
+use super::palettes::{self, ColorMapping, PaletteSource, TransferFunction};
+use super::supersampling::MAX_SAMPLES_PER_AXIS;
+use super::tile::TileLayout;
+use super::tiling::{MAX_TILES, Tiling};
 use crate::OptionError;
-use crate::decode::{ParamsError, field};
-use crate::picture::{Size, png};
-use crate::typed::refused;
+use crate::decode::{ParamsError, read_field};
+use crate::option_parser::option_error;
+use crate::raster::{Size, png};
 
-/// The first bytes of the encoding: its name and version.
-const MAGIC: [u8; 4] = *b"MBT1";
+/// Magic bytes of an encoding that consists of the fixed-size header only.
+const BASIC_MAGIC: [u8; 4] = *b"MBT1";
 
-/// The first bytes where the number of samples follows, and an exact place if there is one.
-const LONG_MAGIC: [u8; 4] = *b"MBT2";
+/// Magic bytes of a header that is followed by the samples per axis, then optionally the palette start and a deep-zoom
+/// location.
+const EXTENDED_MAGIC: [u8; 4] = *b"MBT2";
 
-/// The first bytes where that follows a gradient.
+/// Like [`EXTENDED_MAGIC`], with a custom gradient directly after the header.
 const GRADIENT_MAGIC: [u8; 4] = *b"MBT3";
 
-/// The first bytes where a rotation and a color mapping precede one of the encodings above.
+/// Magic bytes of an optional prefix, which holds the rotation and the color mapping and precedes the header.
 const STYLE_MAGIC: [u8; 4] = *b"MBT4";
 
-/// Pixel spacing below which perturbation replaces f64: 2^14 times the rounding error of one iteration. See "Numerical accuracy" in
-/// `docs/guides/rendering.md` for the measured error.
+/// Sample spacing below which perturbation replaces plain f64 iteration: 2^14 times the rounding error of one
+/// iteration. See "Numerical accuracy" in `docs/guides/rendering.md` for the measured error.
 const MIN_F64_SPACING: f64 = 1.0 / (1u64 << 38) as f64;
 
-/// Maximum length of the reference orbit of an image that f64 could still resolve. Beyond it, the accuracy is that of f64.
-const MAX_SHALLOW_ORBIT: u32 = 1 << 20;
+/// Maximum length of the reference orbit for an image that f64 could still resolve. Later iterations have only the
+/// accuracy of f64.
+const MAX_SHALLOW_ORBIT_LENGTH: u32 = 1 << 20;
 
-/// Flags in the encoding.
+// Bits of the header's flags byte.
 const HAS_COUNTS: u8 = 1;
-const HAS_BANDS: u8 = 2;
-const HAS_FROM_COUNT: u8 = 4;
+const IS_BAND_ALIGNED: u8 = 2;
+const HAS_PALETTE_START: u8 = 4;
 
-/// Length of a gradient's colour in the encoding.
+/// Size of an encoded color stop: an f64 position and three channels.
 const STOP_BYTES: usize = 11;
 
-/// Length of the encoding, as far as every picture has it.
-const ENCODED_BYTES: usize = 50;
+/// Size of the header, which every encoding has.
+const HEADER_BYTES: usize = 50;
 
-/// The most pixels of a side.
-const MOST_SIDE_PIXELS: u32 = 1 << 20;
+/// Maximum width or height of an image.
+const MAX_SIDE_PIXELS: u32 = 1 << 20;
 
-/// The most pixels of a picture.
-const MOST_PIXELS: u64 = 1 << 34;
+/// Maximum area of an image.
+const MAX_PIXELS: u64 = 1 << 34;
 
-/// The largest centre or width, far beyond anything that can be seen.
-const LARGEST_COORDINATE: f64 = 1e6;
+/// Maximum magnitude of the center's coordinates and of the width. The set lies far inside this range.
+const MAX_COORDINATE: f64 = 1e6;
 
-/// Longest result of a tile, in bytes.
-const MOST_TILE_BYTES: u64 = u32::MAX as u64;
+/// Maximum size of a tile's result.
+const MAX_TILE_BYTES: u64 = u32::MAX as u64;
 
-/// A picture and its tiles: all that a host needs to compute any of them.
+/// Everything that a host needs to render any tile of an image.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Params {
-    /// Centre of the picture.
-    pub center: Point,
-    /// Span of the real axis.
+pub struct ImageParams {
+    /// Center of the image in the complex plane.
+    pub center: ComplexPoint,
+    /// Width of the image in the complex plane.
     pub width: f64,
-    /// The picture's pixels and tiles.
+    /// The image size and its division into tiles.
     pub tiling: Tiling,
-    /// Limit of iterations for each point.
-    pub iterations: u32,
-    /// Colours of the points outside the set.
-    pub colours: Colours,
-    /// True if results hold counts.
+    /// Iteration limit for each sample.
+    pub max_iterations: u32,
+    /// Palette for the points outside the set.
+    pub palette: PaletteSource,
+    /// True if tile results include the iteration counts.
     pub has_counts: bool,
-    /// The exact place of a picture that is too narrow for 64-bit numbers.
-    pub(super) deep: Option<Place>,
-    /// Points of a pixel, across and down.
-    pub(super) samples: u32,
-    /// Count at which colours begin. None: the least one of a deep picture, and 0 of others.
-    pub(super) from_count: Option<u32>,
+    /// The arbitrary-precision location, if the image is rendered by perturbation.
+    pub(super) deep_location: Option<DeepLocation>,
+    /// Supersampling factor n: each pixel is the average of n x n samples.
+    pub(super) samples_per_axis: u32,
+    /// Iteration count at which the palette starts. The default is the image's minimum count for deep zooms, and 0
+    /// otherwise.
+    pub(super) palette_start: Option<u32>,
     /// Counterclockwise rotation of the image's content.
     pub(super) rotation_degrees: f64,
-    pub(super) mapping: Mapping,
+    pub(super) mapping: ColorMapping,
 }
 
-impl Params {
-    /// Places of the picture's points in the plane.
-    pub fn grid(&self) -> Grid {
-        Grid::new(self.center, self.width, self.points()).rotated(self.rotation())
+impl ImageParams {
+    /// Returns the positions of the image's samples in the complex plane.
+    pub fn sample_grid(&self) -> SampleGrid {
+        SampleGrid::new(self.center, self.width, self.sample_grid_size()).rotated(self.rotation())
     }
 
     pub(super) fn rotation(&self) -> Rotation {
-        Rotation::degrees(self.rotation_degrees)
+        Rotation::from_degrees(self.rotation_degrees)
     }
 
-    /// True if f64 would give too many wrong counts.
+    /// Returns true if iterating in f64 would produce too many wrong counts.
     pub(super) fn needs_perturbation(&self) -> bool {
-        self.is_too_narrow() || self.width / f64::from(self.points().width) < MIN_F64_SPACING
+        self.exceeds_f64_precision() || self.width / f64::from(self.sample_grid_size().width) < MIN_F64_SPACING
     }
 
-    /// The length to which the reference orbit is computed for an iteration limit.
+    /// Returns the length of the reference orbit for the iteration limit `limit`.
     pub(super) fn orbit_length(&self, limit: u32) -> u32 {
-        if self.is_too_narrow() { limit } else { limit.min(MAX_SHALLOW_ORBIT) }
+        if self.exceeds_f64_precision() { limit } else { limit.min(MAX_SHALLOW_ORBIT_LENGTH) }
     }
 
-    /// Maximum memory for the reference orbit and its approximation steps.
+    /// Returns the maximum memory for the reference orbit and its approximation steps.
     pub(super) fn orbit_bytes(&self) -> u64 {
-        self.deep.as_ref().map_or(0, |_| BYTES_PER_STEP * u64::from(self.orbit_length(self.iterations)))
+        self.deep_location
+            .as_ref()
+            .map_or(0, |_| BYTES_PER_ORBIT_ITERATION * u64::from(self.orbit_length(self.max_iterations)))
     }
 
-    /// Number of points across and down.
-    pub(super) fn points(&self) -> Size {
+    /// Returns the width and height of the image in samples.
+    pub(super) fn sample_grid_size(&self) -> Size {
         let Size { width: columns, height: rows } = self.tiling.size;
-        Size::new(columns.saturating_mul(self.samples), rows.saturating_mul(self.samples))
+        Size::new(columns.saturating_mul(self.samples_per_axis), rows.saturating_mul(self.samples_per_axis))
     }
 
-    /// The layout of a tile's result.
-    pub(super) fn layout(&self, tile: u32) -> Layout {
-        Layout { pixels: self.tiling.rect(tile).pixels(), has_counts: self.has_counts }
+    pub(super) fn tile_layout(&self, tile: u32) -> TileLayout {
+        TileLayout { pixel_count: self.tiling.rect(tile).area(), has_counts: self.has_counts }
     }
 
-    /// The longest result, in bytes.
-    pub(super) fn longest_result(&self) -> u64 {
-        self.result_bytes(self.tiling.largest())
+    /// Returns the maximum size of any tile's result.
+    pub(super) fn max_result_bytes(&self) -> u64 {
+        self.result_bytes(self.tiling.largest_rect())
     }
 
-    /// The most bytes of a tile's result.
+    /// Returns the maximum size of the result for a tile that covers `rect`.
     pub(super) fn result_bytes(&self, rect: Rect) -> u64 {
-        let layout = Layout { pixels: rect.pixels(), has_counts: self.has_counts };
-        // A PNG file has more around its bands than a result has.
-        if self.tiling.has_bands { layout.rgb_at(0) + png::most_bytes(rect.size()) } else { layout.bytes() }
+        let layout = TileLayout { pixel_count: rect.area(), has_counts: self.has_counts };
+        // The size of a complete PNG file is an upper bound, because its per-band overhead exceeds that of the band
+        // table.
+        if self.tiling.is_band_aligned {
+            layout.rgb_offset(0) + png::max_file_bytes(rect.size())
+        } else {
+            layout.total_bytes()
+        }
     }
 
-    /// Checks that everything is within its bounds.
+    /// Checks that all parameters are in range.
     ///
     /// # Errors
-    /// The first option that isn't, and what to type instead.
-    pub fn check(&self) -> Result<(), OptionError> {
-        self.check_size()?;
-        self.check_plane()?;
-        self.check_iterations()?;
-        self.check_tiles()
+    /// Returns the first invalid option, with a hint.
+    pub fn validate(&self) -> Result<(), OptionError> {
+        self.validate_size()?;
+        self.validate_coordinates()?;
+        self.validate_iterations()?;
+        self.validate_tiles()
     }
 
-    pub(super) fn check_size(&self) -> Result<(), OptionError> {
+    pub(super) fn validate_size(&self) -> Result<(), OptionError> {
         let Size { width: columns, height: rows } = self.tiling.size;
-        let side = |pixels: u32| (1..=MOST_SIDE_PIXELS).contains(&pixels);
-        if !side(columns) || !side(rows) {
+        let is_valid_side = |pixels: u32| (1..=MAX_SIDE_PIXELS).contains(&pixels);
+        if !is_valid_side(columns) || !is_valid_side(rows) {
             let reason =
-                format!("width and height must be between 1 and {MOST_SIDE_PIXELS} pixels, got {columns}x{rows}");
-            return Err(refused("size", reason, "expected WIDTHxHEIGHT, such as 4096x4096"));
+                format!("width and height must be between 1 and {MAX_SIDE_PIXELS} pixels, got {columns}x{rows}");
+            return Err(option_error("size", reason, "expected WIDTHxHEIGHT, such as 4096x4096"));
         }
         let pixels = self.tiling.size.area();
-        if pixels > MOST_PIXELS {
-            let reason = format!("{columns}x{rows} is {pixels} pixels, but the maximum is {MOST_PIXELS}");
-            return Err(refused("size", reason, "use a smaller size; the largest square is 131072x131072"));
+        if pixels > MAX_PIXELS {
+            let reason = format!("{columns}x{rows} is {pixels} pixels, but the maximum is {MAX_PIXELS}");
+            return Err(option_error("size", reason, "use a smaller size; the largest square is 131072x131072"));
         }
         Ok(())
     }
 
-    fn check_plane(&self) -> Result<(), OptionError> {
-        let Point { re, im } = self.center;
-        let in_plane = |value: f64| value.abs() <= LARGEST_COORDINATE;
-        if !in_plane(re) || !in_plane(im) {
-            let reason = format!("{re},{im} is out of range: each coordinate must be within {LARGEST_COORDINATE} of 0");
-            return Err(refused("center", reason, "expected RE,IM, such as -0.746,0.102"));
+    fn validate_coordinates(&self) -> Result<(), OptionError> {
+        let ComplexPoint { re, im } = self.center;
+        let is_in_range = |value: f64| value.abs() <= MAX_COORDINATE;
+        if !is_in_range(re) || !is_in_range(im) {
+            let reason = format!("{re},{im} is out of range: each coordinate must be within {MAX_COORDINATE} of 0");
+            return Err(option_error("center", reason, "expected RE,IM, such as -0.746,0.102"));
         }
-        if self.deep.is_some() {
+        if self.deep_location.is_some() {
             return Ok(());
         }
-        if !(self.width > 0.0 && self.width <= LARGEST_COORDINATE) {
+        if !(self.width > 0.0 && self.width <= MAX_COORDINATE) {
             let reason =
-                format!("{} is out of range: the width must be positive and at most {LARGEST_COORDINATE}", self.width);
-            return Err(refused("width", reason, "use --width 3 to show the whole set"));
+                format!("{} is out of range: the width must be positive and at most {MAX_COORDINATE}", self.width);
+            return Err(option_error("width", reason, "use --width 3 to show the whole set"));
         }
-        self.check_resolution()
+        self.validate_resolution()
     }
 
-    /// Neighbouring pixels have to be different points: two units in the last place of the largest coordinate apart, so
-    /// that no rounding brings them together.
-    fn check_resolution(&self) -> Result<(), OptionError> {
-        let columns = self.points().width;
-        if !self.is_too_narrow() {
+    /// Checks that adjacent samples are at least two ULPs of the largest coordinate apart, so that rounding cannot
+    /// merge them.
+    fn validate_resolution(&self) -> Result<(), OptionError> {
+        let columns = self.sample_grid_size().width;
+        if !self.exceeds_f64_precision() {
             return Ok(());
         }
         let reason = format!(
             "{:e} is too narrow: 64-bit floats cannot distinguish {columns} pixel columns at this location",
             self.width
         );
-        Err(refused("width", reason, "specify --center and --width as decimal numbers"))
+        Err(option_error("width", reason, "specify --center and --width as decimal numbers"))
     }
 
-    /// True if 64-bit numbers can't tell the picture's pixels apart.
-    pub(super) fn is_too_narrow(&self) -> bool {
-        let Size { width: columns, height: rows } = self.points();
+    /// Returns true if f64 cannot distinguish adjacent samples.
+    pub(super) fn exceeds_f64_precision(&self) -> bool {
+        let Size { width: columns, height: rows } = self.sample_grid_size();
         let half_height = self.width * (f64::from(rows) / f64::from(columns)) / 2.0;
-        let largest = (self.center.re.abs() + self.width / 2.0).max(self.center.im.abs() + half_height);
-        let resolution = 2.0 * (largest.next_up() - largest);
-        self.width / f64::from(columns) < resolution
+        let max_coordinate = (self.center.re.abs() + self.width / 2.0).max(self.center.im.abs() + half_height);
+        let min_spacing = 2.0 * (max_coordinate.next_up() - max_coordinate);
+        self.width / f64::from(columns) < min_spacing
     }
 
-    fn check_iterations(&self) -> Result<(), OptionError> {
-        if (1..u32::MAX).contains(&self.iterations) {
+    fn validate_iterations(&self) -> Result<(), OptionError> {
+        if (1..u32::MAX).contains(&self.max_iterations) {
             return Ok(());
         }
-        let reason = format!("{} is not between 1 and {}", self.iterations, u32::MAX - 1);
-        Err(refused("iterations", reason, "use a limit in that range; 1000 is enough for the whole set"))
+        let reason = format!("{} is not between 1 and {}", self.max_iterations, u32::MAX - 1);
+        Err(option_error("iterations", reason, "use a limit in that range; 1000 is enough for the whole set"))
     }
 
-    fn check_tiles(&self) -> Result<(), OptionError> {
-        let Tiling { tiles: Size { width: columns, height: rows }, size, .. } = self.tiling;
-        let problem = if columns == 0 || rows == 0 {
+    fn validate_tiles(&self) -> Result<(), OptionError> {
+        let Tiling { tile_grid: Size { width: columns, height: rows }, size, .. } = self.tiling;
+        let reason = if columns == 0 || rows == 0 {
             format!("the tile grid {columns}x{rows} must have at least one column and one row")
         } else if columns > size.width || rows > size.height {
             format!("{columns}x{rows} tiles do not fit in {size} pixels")
-        } else if self.tiling.has_bands && (columns > 1 || rows > self.tiling.units()) {
+        } else if self.tiling.is_band_aligned && (columns > 1 || rows > self.tiling.row_group_count()) {
             format!("{columns}x{rows} tiles do not align with the image's compression bands")
-        } else if self.tiling.tiles.area() > MOST_TILES {
-            format!("{columns}x{rows} exceeds the maximum of {MOST_TILES} tiles")
-        } else if self.longest_result() > MOST_TILE_BYTES {
-            format!("with {columns}x{rows} tiles, one tile's result is too large ({} bytes)", self.longest_result())
+        } else if self.tiling.tile_grid.area() > MAX_TILES {
+            format!("{columns}x{rows} exceeds the maximum of {MAX_TILES} tiles")
+        } else if self.max_result_bytes() > MAX_TILE_BYTES {
+            format!("with {columns}x{rows} tiles, one tile's result is too large ({} bytes)", self.max_result_bytes())
         } else {
             return Ok(());
         };
-        Err(refused("tiles", problem, "use --tiles auto"))
+        Err(option_error("tiles", reason, "use --tiles auto"))
     }
 
     /// Encodes the parameters; all numbers are little-endian.
     pub fn encode(&self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(ENCODED_BYTES);
-        if self.rotation_degrees != 0.0 || self.mapping != Mapping::DEFAULT {
-            let Mapping { transfer, density, offset } = self.mapping;
+        let mut bytes = Vec::with_capacity(HEADER_BYTES);
+        if self.rotation_degrees != 0.0 || self.mapping != ColorMapping::DEFAULT {
+            let ColorMapping { transfer, density, offset } = self.mapping;
             bytes.extend(STYLE_MAGIC);
             bytes.extend([self.rotation_degrees, density, offset].iter().flat_map(|number| number.to_le_bytes()));
             bytes.push(transfer as u8);
         }
-        let is_long = self.deep.is_some() || self.samples > 1 || self.from_count.is_some();
-        let (palette, stops) = match &self.colours {
-            Colours::Named(number) => (*number, None),
-            Colours::Own(stops) => (0, Some(stops)),
+        let is_extended = self.deep_location.is_some() || self.samples_per_axis > 1 || self.palette_start.is_some();
+        let (palette_index, stops) = match &self.palette {
+            PaletteSource::Builtin(index) => (*index, None),
+            PaletteSource::Custom(stops) => (0, Some(stops)),
         };
         bytes.extend(match stops {
             Some(_) => GRADIENT_MAGIC,
-            None if is_long => LONG_MAGIC,
-            None => MAGIC,
+            None if is_extended => EXTENDED_MAGIC,
+            None => BASIC_MAGIC,
         });
         for number in [self.center.re, self.center.im, self.width] {
             bytes.extend(number.to_le_bytes());
         }
         let size = self.tiling.size;
-        let tiles = self.tiling.tiles;
-        for number in [size.width, size.height, tiles.width, tiles.height, self.iterations] {
+        let tile_grid = self.tiling.tile_grid;
+        for number in [size.width, size.height, tile_grid.width, tile_grid.height, self.max_iterations] {
             bytes.extend(number.to_le_bytes());
         }
         let flag = |is_set, flag| if is_set { flag } else { 0 };
-        let flags = flag(self.has_counts, HAS_COUNTS) | flag(self.tiling.has_bands, HAS_BANDS);
-        bytes.extend([palette as u8, flags | flag(self.from_count.is_some(), HAS_FROM_COUNT)]);
+        let flags = flag(self.has_counts, HAS_COUNTS) | flag(self.tiling.is_band_aligned, IS_BAND_ALIGNED);
+        bytes.extend([palette_index as u8, flags | flag(self.palette_start.is_some(), HAS_PALETTE_START)]);
         if let Some(stops) = stops {
             bytes.extend((stops.len() as u32).to_le_bytes());
-            bytes.extend(stops.iter().flat_map(|(place, colour)| place.to_le_bytes().into_iter().chain(*colour)));
+            bytes.extend(stops.iter().flat_map(|(position, color)| position.to_le_bytes().into_iter().chain(*color)));
         }
-        if is_long || stops.is_some() {
-            bytes.extend(self.samples.to_le_bytes());
-            bytes.extend(self.from_count.iter().flat_map(|count| count.to_le_bytes()));
-            bytes.extend(self.deep.iter().flat_map(Place::encode));
+        if is_extended || stops.is_some() {
+            bytes.extend(self.samples_per_axis.to_le_bytes());
+            bytes.extend(self.palette_start.iter().flat_map(|count| count.to_le_bytes()));
+            bytes.extend(self.deep_location.iter().flat_map(DeepLocation::encode));
         }
         bytes
     }
 
-    /// Reads the bytes that [`Params::encode`] wrote.
+    /// Decodes the output of [`ImageParams::encode`].
     ///
     /// # Errors
-    /// The bytes, or the values in them, are wrong.
+    /// Returns an error if the bytes are malformed or a value is out of range.
     pub fn decode(bytes: &[u8]) -> Result<Self, ParamsError> {
         let (rotation_degrees, mapping, bytes) = match bytes.strip_prefix(&STYLE_MAGIC) {
-            Some(bytes) => split_style(bytes).ok_or(ParamsError::Invalid { field: "rotation or color mapping" })?,
-            None => (0.0, Mapping::DEFAULT, bytes),
+            Some(bytes) => decode_style(bytes).ok_or(ParamsError::Invalid { field: "rotation or color mapping" })?,
+            None => (0.0, ColorMapping::DEFAULT, bytes),
         };
-        let too_short = ParamsError::TooShort { minimum: ENCODED_BYTES, actual: bytes.len() };
-        let (bytes, mut place) = bytes.split_first_chunk::<ENCODED_BYTES>().ok_or(too_short)?;
-        let magic = field(bytes, 0);
-        let colours = match magic == GRADIENT_MAGIC {
-            true => Colours::Own(split_stops(&mut place).ok_or(ParamsError::Invalid { field: "gradient" })?),
-            false => Colours::Named(known(bytes[48], palettes::NAMES.len(), "palette")?),
+        let too_short = ParamsError::TooShort { minimum: HEADER_BYTES, actual: bytes.len() };
+        let (header, mut tail) = bytes.split_first_chunk::<HEADER_BYTES>().ok_or(too_short)?;
+        let magic = read_field(header, 0);
+        let palette = match magic == GRADIENT_MAGIC {
+            true => PaletteSource::Custom(decode_stops(&mut tail).ok_or(ParamsError::Invalid { field: "gradient" })?),
+            false => PaletteSource::Builtin(decode_index(header[48], palettes::BUILTIN_NAMES.len(), "palette")?),
         };
-        let flags = known(bytes[49], 8, "flag")? as u8;
-        let mut from_count = None;
-        let (samples, deep) = match (magic, place.split_first_chunk()) {
-            (MAGIC, None) if place.is_empty() && flags & HAS_FROM_COUNT == 0 => (1, None),
-            (LONG_MAGIC | GRADIENT_MAGIC, Some((samples, mut place))) => {
-                if flags & HAS_FROM_COUNT > 0 {
-                    let (count, rest) = place.split_first_chunk().ok_or(ParamsError::Truncated)?;
-                    from_count = Some(u32::from_le_bytes(*count));
-                    place = rest;
+        let flags = decode_index(header[49], 8, "flag")? as u8;
+        let mut palette_start = None;
+        let (samples_per_axis, deep_location) = match (magic, tail.split_first_chunk()) {
+            (BASIC_MAGIC, None) if tail.is_empty() && flags & HAS_PALETTE_START == 0 => (1, None),
+            (EXTENDED_MAGIC | GRADIENT_MAGIC, Some((samples_per_axis, mut tail))) => {
+                if flags & HAS_PALETTE_START > 0 {
+                    let (count, rest) = tail.split_first_chunk().ok_or(ParamsError::Truncated)?;
+                    palette_start = Some(u32::from_le_bytes(*count));
+                    tail = rest;
                 }
-                let place = Some(place).filter(|place| !place.is_empty());
-                let place = place
-                    .map(|place| Place::decode(place).ok_or(ParamsError::Invalid { field: "location" }))
+                let location_bytes = Some(tail).filter(|location_bytes| !location_bytes.is_empty());
+                let location = location_bytes
+                    .map(|encoded| DeepLocation::decode(encoded).ok_or(ParamsError::Invalid { field: "location" }))
                     .transpose()?;
-                (u32::from_le_bytes(*samples), place)
+                (u32::from_le_bytes(*samples_per_axis), location)
             }
             _ => return Err(ParamsError::UnknownFormat { kernel: "mandelbrot" }),
         };
-        if !(1..=MOST_ACROSS).contains(&samples) {
-            return Err(ParamsError::Samples(samples));
+        if !(1..=MAX_SAMPLES_PER_AXIS).contains(&samples_per_axis) {
+            return Err(ParamsError::InvalidSampleGrid(samples_per_axis));
         }
-        let float = |i: usize| f64::from_le_bytes(field(bytes, 4 + 8 * i));
-        let int = |i: usize| u32::from_le_bytes(field(bytes, 28 + 4 * i));
-        let size = |i: usize| Size::new(int(i), int(i + 1));
+        let read_f64 = |i: usize| f64::from_le_bytes(read_field(header, 4 + 8 * i));
+        let read_u32 = |i: usize| u32::from_le_bytes(read_field(header, 28 + 4 * i));
+        let read_size = |i: usize| Size::new(read_u32(i), read_u32(i + 1));
         let params = Self {
-            center: Point::new(float(0), float(1)),
-            width: float(2),
-            tiling: Tiling { size: size(0), tiles: size(2), has_bands: flags & HAS_BANDS > 0 },
-            iterations: int(4),
-            colours,
+            center: ComplexPoint::new(read_f64(0), read_f64(1)),
+            width: read_f64(2),
+            tiling: Tiling {
+                size: read_size(0),
+                tile_grid: read_size(2),
+                is_band_aligned: flags & IS_BAND_ALIGNED > 0,
+            },
+            max_iterations: read_u32(4),
+            palette,
             has_counts: flags & HAS_COUNTS > 0,
-            deep,
-            samples,
-            from_count,
+            deep_location,
+            samples_per_axis,
+            palette_start,
             rotation_degrees,
             mapping,
         };
-        params.check()?;
+        params.validate()?;
         Ok(params)
     }
 }
 
-/// Splits the rotation and the color mapping from the front of the bytes.
-fn split_style(bytes: &[u8]) -> Option<(f64, Mapping, &[u8])> {
+/// Decodes the rotation in degrees and the color mapping. Also returns the remaining bytes.
+fn decode_style(bytes: &[u8]) -> Option<(f64, ColorMapping, &[u8])> {
     let (numbers, rest) = bytes.split_first_chunk::<24>()?;
     let [degrees, density, offset] = std::array::from_fn(|i| f64::from_le_bytes(numbers.as_chunks().0[i]));
     let (transfer, rest) = rest.split_first()?;
-    let mapping = Mapping { transfer: Transfer::ALL.get(usize::from(*transfer))?.0, density, offset };
+    let mapping = ColorMapping { transfer: TransferFunction::ALL.get(usize::from(*transfer))?.0, density, offset };
     (degrees.is_finite() && mapping.is_valid()).then_some((degrees, mapping, rest))
 }
 
-/// Takes a gradient from the front of the bytes.
-fn split_stops(bytes: &mut &[u8]) -> Option<Vec<Stop>> {
+/// Decodes a gradient and advances `bytes` past it.
+fn decode_stops(bytes: &mut &[u8]) -> Option<Vec<ColorStop>> {
     let (count, rest) = bytes.split_first_chunk()?;
     let count = u32::from_le_bytes(*count) as usize;
     let (stops, rest) = rest.split_at_checked(count.checked_mul(STOP_BYTES)?)?;
     *bytes = rest;
-    let stop = |bytes: &[u8; STOP_BYTES]| {
-        let (place, colour) = bytes.split_first_chunk().expect("a place and three channels");
-        (f64::from_le_bytes(*place), [colour[0], colour[1], colour[2]])
+    let decode_stop = |bytes: &[u8; STOP_BYTES]| {
+        let (position, color) = bytes.split_first_chunk().expect("a stop starts with its position");
+        (f64::from_le_bytes(*position), [color[0], color[1], color[2]])
     };
-    let stops: Vec<Stop> = stops.as_chunks().0.iter().map(stop).collect();
-    let is_one =
-        stops.iter().all(|stop| (0.0..1.0).contains(&stop.0)) && stops.is_sorted_by(|one, other| one.0 < other.0);
-    ((1..=MOST_STOPS).contains(&count) && is_one).then_some(stops)
+    let stops: Vec<ColorStop> = stops.as_chunks().0.iter().map(decode_stop).collect();
+    let are_positions_valid =
+        stops.iter().all(|stop| (0.0..1.0).contains(&stop.0)) && stops.is_sorted_by(|a, b| a.0 < b.0);
+    ((1..=MAX_STOPS).contains(&count) && are_positions_valid).then_some(stops)
 }
 
-fn known(value: u8, values: usize, field: &'static str) -> Result<usize, ParamsError> {
-    if usize::from(value) < values { Ok(value.into()) } else { Err(ParamsError::Unknown { field, value }) }
+/// Converts `value` to an index, which must be less than `value_count`.
+fn decode_index(value: u8, value_count: usize, field: &'static str) -> Result<usize, ParamsError> {
+    if usize::from(value) < value_count { Ok(value.into()) } else { Err(ParamsError::Unknown { field, value }) }
 }
 
 #[cfg(test)]
@@ -356,98 +370,106 @@ pub(super) mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// A small picture to vary.
-    pub(in crate::mandelbrot) fn small() -> Params {
-        Params {
-            center: Point::new(-0.5, 0.0),
+    /// Returns valid parameters of a small image, for tests to modify.
+    pub(in crate::mandelbrot) fn small_image() -> ImageParams {
+        ImageParams {
+            center: ComplexPoint::new(-0.5, 0.0),
             width: 3.0,
             tiling: Tiling::new(Size::new(40, 30), Size::new(3, 2)),
-            iterations: 100,
-            colours: Colours::Named(0),
+            max_iterations: 100,
+            palette: PaletteSource::Builtin(0),
             has_counts: true,
-            deep: None,
-            samples: 1,
-            from_count: None,
+            deep_location: None,
+            samples_per_axis: 1,
+            palette_start: None,
             rotation_degrees: 0.0,
-            mapping: Mapping::DEFAULT,
+            mapping: ColorMapping::DEFAULT,
         }
     }
 
-    fn problem(change: impl FnOnce(&mut Params)) -> String {
-        let mut params = small();
-        change(&mut params);
-        let error = params.check().unwrap_err();
+    fn validation_error(modify: impl FnOnce(&mut ImageParams)) -> String {
+        let mut params = small_image();
+        modify(&mut params);
+        let error = params.validate().unwrap_err();
         assert!(error.hint.is_some());
         error.to_string()
     }
 
     #[test]
-    fn values_outside_their_bounds_are_refused_by_name() {
+    fn out_of_range_errors_name_their_option() {
         assert_eq!(
-            problem(|p| p.width = 0.0),
+            validation_error(|p| p.width = 0.0),
             "--width: 0 is out of range: the width must be positive and at most 1000000"
         );
-        assert!(problem(|p| p.width = f64::NAN).starts_with("--width: NaN"));
-        assert!(problem(|p| p.width = -1.0).starts_with("--width: -1"));
-        assert!(problem(|p| p.width = f64::INFINITY).starts_with("--width: inf"));
-        assert!(problem(|p| p.width = 1e-15).starts_with("--width: 1e-15 is too narrow"), "without an exact place");
-        assert!(problem(|p| p.center.im = f64::NAN).starts_with("--center: -0.5,NaN"));
-        assert!(problem(|p| p.tiling.size.height = 0).starts_with("--size: width and height"));
-        assert!(problem(|p| p.tiling.size.width = (1 << 20) + 1).starts_with("--size: width and height"));
-        assert!(problem(|p| p.tiling.size = Size::square(1 << 20)).contains("pixels, but the maximum is"));
-        assert!(problem(|p| p.iterations = 0).starts_with("--iterations: 0"));
-        assert!(problem(|p| p.iterations = u32::MAX).starts_with("--iterations: 4294967295"));
-        assert!(problem(|p| p.tiling.tiles.width = 0).starts_with("--tiles: the tile grid 0x2"));
-        assert!(problem(|p| p.tiling.tiles.height = 31).starts_with("--tiles: 3x31 tiles do not fit"));
+        assert!(validation_error(|p| p.width = f64::NAN).starts_with("--width: NaN"));
+        assert!(validation_error(|p| p.width = -1.0).starts_with("--width: -1"));
+        assert!(validation_error(|p| p.width = f64::INFINITY).starts_with("--width: inf"));
+        assert!(
+            validation_error(|p| p.width = 1e-15).starts_with("--width: 1e-15 is too narrow"),
+            "there is no deep-zoom location"
+        );
+        assert!(validation_error(|p| p.center.im = f64::NAN).starts_with("--center: -0.5,NaN"));
+        assert!(validation_error(|p| p.tiling.size.height = 0).starts_with("--size: width and height"));
+        assert!(validation_error(|p| p.tiling.size.width = (1 << 20) + 1).starts_with("--size: width and height"));
+        assert!(validation_error(|p| p.tiling.size = Size::square(1 << 20)).contains("pixels, but the maximum is"));
+        assert!(validation_error(|p| p.max_iterations = 0).starts_with("--iterations: 0"));
+        assert!(validation_error(|p| p.max_iterations = u32::MAX).starts_with("--iterations: 4294967295"));
+        assert!(validation_error(|p| p.tiling.tile_grid.width = 0).starts_with("--tiles: the tile grid 0x2"));
+        assert!(validation_error(|p| p.tiling.tile_grid.height = 31).starts_with("--tiles: 3x31 tiles do not fit"));
     }
 
     #[test]
-    fn tiles_that_are_too_many_or_too_large_are_refused() {
-        assert!(problem(|p| p.tiling = Tiling::new(Size::square(4096), Size::square(4096))).contains("1048576 tiles"));
+    fn rejects_too_many_or_too_large_tiles() {
         assert!(
-            problem(|p| p.tiling = Tiling::new(Size::square(65536), Size::square(2))).contains("one tile's result")
+            validation_error(|p| p.tiling = Tiling::new(Size::square(4096), Size::square(4096)))
+                .contains("1048576 tiles")
+        );
+        assert!(
+            validation_error(|p| p.tiling = Tiling::new(Size::square(65536), Size::square(2)))
+                .contains("one tile's result")
         );
     }
 
     #[test]
-    fn at_the_finest_width_all_pixels_are_different_points() {
-        let mut params = small();
-        params.center = Point::new(-0.75, 0.9999);
+    fn pixels_are_distinct_at_minimum_f64_width() {
+        let mut params = small_image();
+        params.center = ComplexPoint::new(-0.75, 0.9999);
         params.width = 40.0 * 2.0 * f64::EPSILON;
-        params.check().unwrap();
-        let grid = params.grid();
+        params.validate().unwrap();
+        let grid = params.sample_grid();
         assert!((1..40).all(|i| grid.point(i, 0).0 > grid.point(i - 1, 0).0));
         assert!((1..30).all(|j| grid.point(0, j).1 < grid.point(0, j - 1).1));
     }
 
     proptest! {
         #[test]
-        fn any_bytes_are_read_or_refused(bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
-            prop_assert!(Params::decode(&bytes).is_err());
+        fn decode_rejects_random_bytes(bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
+            prop_assert!(ImageParams::decode(&bytes).is_err());
         }
 
         #[test]
-        fn changed_bytes_are_refused_or_mean_what_they_say(at in 0..ENCODED_BYTES, value in any::<u8>()) {
-            let mut bytes = small().encode();
-            bytes[at] = value;
-            if let Ok(params) = Params::decode(&bytes) {
+        fn corrupted_header_is_rejected_or_round_trips(index in 0..HEADER_BYTES, value in any::<u8>()) {
+            let mut bytes = small_image().encode();
+            bytes[index] = value;
+            if let Ok(params) = ImageParams::decode(&bytes) {
                 prop_assert_eq!(params.encode(), bytes);
             }
         }
     }
 
     #[test]
-    fn what_was_encoded_is_read_back() {
-        assert_eq!(Params::decode(&small().encode()), Ok(small()));
-        let own = Params { colours: Colours::Own(vec![(0.0, [1, 2, 3]), (0.5, [4, 5, 6])]), ..small() };
-        assert_eq!(Params::decode(&own.encode()), Ok(own.clone()));
-        assert!(Params::decode(&own.encode()[..ENCODED_BYTES + 20]).is_err());
-        let from = Params { from_count: Some(7), ..small() };
-        assert_eq!(Params::decode(&from.encode()), Ok(from));
-        let mapping = Mapping { transfer: Transfer::SquareRoot, density: 0.5, offset: 0.25 };
-        let styled = Params { rotation_degrees: 30.0, mapping, ..own };
-        assert_eq!(Params::decode(&styled.encode()), Ok(styled));
-        assert_eq!(small().encode().len(), ENCODED_BYTES);
-        assert!(Params::decode(&small().encode()[1..]).is_err());
+    fn encoding_round_trips() {
+        assert_eq!(ImageParams::decode(&small_image().encode()), Ok(small_image()));
+        let custom =
+            ImageParams { palette: PaletteSource::Custom(vec![(0.0, [1, 2, 3]), (0.5, [4, 5, 6])]), ..small_image() };
+        assert_eq!(ImageParams::decode(&custom.encode()), Ok(custom.clone()));
+        assert!(ImageParams::decode(&custom.encode()[..HEADER_BYTES + 20]).is_err());
+        let with_palette_start = ImageParams { palette_start: Some(7), ..small_image() };
+        assert_eq!(ImageParams::decode(&with_palette_start.encode()), Ok(with_palette_start));
+        let mapping = ColorMapping { transfer: TransferFunction::SquareRoot, density: 0.5, offset: 0.25 };
+        let styled = ImageParams { rotation_degrees: 30.0, mapping, ..custom };
+        assert_eq!(ImageParams::decode(&styled.encode()), Ok(styled));
+        assert_eq!(small_image().encode().len(), HEADER_BYTES);
+        assert!(ImageParams::decode(&small_image().encode()[1..]).is_err());
     }
 }

@@ -1,42 +1,42 @@
-//! Plan of a picture: all that is known before any of it is computed.
+//! The plan of a still image: its tasks, and estimates of the memory and disk space that they need.
 
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
-use super::deep::Orbit;
-use super::options::{COUNTS, PICTURE, SAVE_LOCATION, TILES_DIR};
-use super::params::Params;
+use super::deep::ReferenceOrbit;
+use super::options::{COUNTS_OUTPUT, IMAGE_OUTPUT, LOCATION_OUTPUT, TILES_DIR_OUTPUT};
+use super::params::ImageParams;
 use super::shading;
-use super::sink::PictureSink;
+use super::sink::ImageSink;
 use super::tile::{COUNT_BYTES, RGB_BYTES};
-use crate::picture::npy::{self, Element};
-use crate::picture::png;
-use crate::{Outputs, Plan, Sink};
+use crate::raster::npy::{self, ElementType};
+use crate::raster::png;
+use crate::{KernelPlan, OutputFactory, ResultSink};
 
-/// Memory that a computation takes beside its result: the palette's table, the queues, the stack.
-const COMPUTE_BYTES: u64 = 512 * 1024;
+/// Memory that every task needs in addition to its result: the palette's lookup table, the queues and the stack.
+const BASE_MEMORY_BYTES: u64 = 512 * 1024;
 
-/// A picture that was asked for, and the outputs that will be written.
-pub(super) struct Picture {
-    pub(super) params: Params,
+/// The plan for rendering one image.
+pub(super) struct ImagePlan {
+    pub(super) params: ImageParams,
     pub(super) outputs: BTreeSet<String>,
-    /// The parameters as a location file.
-    pub(super) description: Option<String>,
+    /// The parameters, formatted as a location file.
+    pub(super) location_text: Option<String>,
     pub(super) notices: Vec<String>,
-    pub(super) orbit: Option<Arc<Orbit>>,
+    pub(super) orbit: Option<Arc<ReferenceOrbit>>,
 }
 
-impl Plan for Picture {
+impl KernelPlan for ImagePlan {
     fn params(&self) -> Vec<u8> {
         self.params.encode()
     }
 
-    fn found(&self) -> Vec<(&'static str, String)> {
-        vec![("iterations", self.params.iterations.to_string())]
+    fn resolved_options(&self) -> Vec<(&'static str, String)> {
+        vec![("iterations", self.params.max_iterations.to_string())]
     }
 
-    fn precomputed(&self) -> Option<Vec<u8>> {
+    fn precomputed_data(&self) -> Option<Vec<u8>> {
         self.orbit.as_ref()?.encode()
     }
 
@@ -46,15 +46,15 @@ impl Plan for Picture {
 
     fn image_size(&self, output: &str) -> Option<(u32, u32)> {
         let size = self.params.tiling.size;
-        (output == PICTURE).then_some((size.width, size.height))
+        (output == IMAGE_OUTPUT).then_some((size.width, size.height))
     }
 
-    fn tasks(&self) -> u32 {
-        self.params.tiling.count()
+    fn task_count(&self) -> u32 {
+        self.params.tiling.tile_count()
     }
 
-    fn describe(&self, task: u32) -> String {
-        let (column, row) = self.params.tiling.place(task);
+    fn describe_task(&self, task: u32) -> String {
+        let (column, row) = self.params.tiling.column_and_row(task);
         let rect = self.params.tiling.rect(task);
         format!("{task}\ttile row {row} column {column}\t{}x{} at {},{}", rect.width, rect.height, rect.left, rect.top)
     }
@@ -64,22 +64,27 @@ impl Plan for Picture {
     }
 
     fn task_memory_bytes(&self) -> u64 {
-        let orbit = self.params.orbit_bytes();
-        let points = match self.params.samples {
+        let orbit_bytes = self.params.orbit_bytes();
+        let sample_bytes = match self.params.samples_per_axis {
             1 => 0,
-            across => u64::from(self.params.tiling.largest().width * across * across) * (RGB_BYTES + COUNT_BYTES),
+            samples_per_axis => {
+                u64::from(self.params.tiling.largest_rect().width * samples_per_axis * samples_per_axis)
+                    * (RGB_BYTES + COUNT_BYTES)
+            }
         };
-        let largest = self.params.tiling.largest();
-        let shading = match (self.params.colours.are_shaded(), self.params.samples) {
+        let largest_tile = self.params.tiling.largest_rect();
+        let shading_bytes = match (self.params.palette.is_shaded(), self.params.samples_per_axis) {
             (false, _) => 0,
-            (true, 1) => shading::bytes(u64::from(largest.width + 2) * u64::from(largest.height + 2)),
-            (true, across) => shading::bytes(u64::from(largest.width * across * across)),
+            (true, 1) => shading::scratch_bytes(u64::from(largest_tile.width + 2) * u64::from(largest_tile.height + 2)),
+            (true, samples_per_axis) => {
+                shading::scratch_bytes(u64::from(largest_tile.width * samples_per_axis * samples_per_axis))
+            }
         };
-        self.params.longest_result() + COMPUTE_BYTES + orbit + points + shading
+        self.params.max_result_bytes() + BASE_MEMORY_BYTES + orbit_bytes + sample_bytes + shading_bytes
     }
 
     fn smaller_tasks_hint(&self) -> &'static str {
-        if self.params.is_too_narrow() { "use fewer --iterations" } else { "use --tiles auto" }
+        if self.params.exceeds_f64_precision() { "use fewer --iterations" } else { "use --tiles auto" }
     }
 
     fn smaller_batch_hint(&self) -> &'static str {
@@ -88,49 +93,51 @@ impl Plan for Picture {
 
     fn output_bytes(&self) -> Vec<(&'static str, u64)> {
         let size = self.params.tiling.size;
-        let tile = self.params.tiling.largest();
-        let tiles = u64::from(self.tasks()) * png::most_bytes(tile.size());
-        let description = self.description.as_ref().map_or(0, |text| text.len() as u64);
+        let largest_tile = self.params.tiling.largest_rect();
+        let tile_files_bytes = u64::from(self.task_count()) * png::max_file_bytes(largest_tile.size());
+        let location_bytes = self.location_text.as_ref().map_or(0, |text| text.len() as u64);
         let estimates = [
-            (PICTURE, png::most_bytes(size) + description),
-            (SAVE_LOCATION, description),
-            (TILES_DIR, tiles),
-            (COUNTS, npy::bytes(Element::U32, size)),
+            (IMAGE_OUTPUT, png::max_file_bytes(size) + location_bytes),
+            (LOCATION_OUTPUT, location_bytes),
+            (TILES_DIR_OUTPUT, tile_files_bytes),
+            (COUNTS_OUTPUT, npy::file_bytes(ElementType::U32, size)),
         ];
         estimates.into_iter().filter(|(name, _)| self.outputs.contains(*name)).collect()
     }
 
-    fn sink(&self, outputs: Box<dyn Outputs>) -> io::Result<Box<dyn Sink>> {
-        Ok(Box::new(PictureSink::new(self.params.clone(), self.description.as_deref(), &self.outputs, outputs)?))
+    fn create_sink(&self, outputs: Box<dyn OutputFactory>) -> io::Result<Box<dyn ResultSink>> {
+        Ok(Box::new(ImageSink::new(self.params.clone(), self.location_text.as_deref(), &self.outputs, outputs)?))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mandelbrot::params::tests::small;
+    use crate::mandelbrot::params::tests::small_image;
     use crate::mandelbrot::tile;
 
-    fn plan(outputs: &[&str]) -> Picture {
+    fn plan_with_outputs(outputs: &[&str]) -> ImagePlan {
         let outputs = outputs.iter().map(|&name| name.to_owned()).collect();
-        Picture { params: small(), outputs, description: None, notices: Vec::new(), orbit: None }
+        ImagePlan { params: small_image(), outputs, location_text: None, notices: Vec::new(), orbit: None }
     }
 
     #[test]
-    fn a_task_is_described_by_its_rectangle() {
-        assert_eq!(plan(&[]).describe(4), "4\ttile row 1 column 1\t13x15 at 13,15");
+    fn task_description_includes_tile_rectangle() {
+        assert_eq!(plan_with_outputs(&[]).describe_task(4), "4\ttile row 1 column 1\t13x15 at 13,15");
     }
 
     #[test]
-    fn results_have_a_header_counts_and_colours() {
-        assert_eq!(plan(&[]).result_bytes(4), tile::HEADER_BYTES + 13 * 15 * 7);
-        assert!(plan(&[]).task_memory_bytes() > plan(&[]).result_bytes(5));
+    fn result_size_covers_header_counts_and_rgb() {
+        // Tile 4 has 13x15 pixels, each with a 4-byte count and 3 bytes of RGB.
+        assert_eq!(plan_with_outputs(&[]).result_bytes(4), tile::HEADER_BYTES + 13 * 15 * 7);
+        assert!(plan_with_outputs(&[]).task_memory_bytes() > plan_with_outputs(&[]).result_bytes(5));
     }
 
     #[test]
-    fn only_wanted_outputs_are_estimated() {
-        assert_eq!(plan(&[]).output_bytes(), []);
-        let names: Vec<&str> = plan(&[COUNTS, PICTURE]).output_bytes().iter().map(|(name, _)| *name).collect();
-        assert_eq!(names, [PICTURE, COUNTS]);
+    fn estimates_only_requested_outputs() {
+        assert_eq!(plan_with_outputs(&[]).output_bytes(), []);
+        let names: Vec<&str> =
+            plan_with_outputs(&[COUNTS_OUTPUT, IMAGE_OUTPUT]).output_bytes().iter().map(|(name, _)| *name).collect();
+        assert_eq!(names, [IMAGE_OUTPUT, COUNTS_OUTPUT]);
     }
 }

@@ -1,109 +1,127 @@
-//! Small views of tiles, for people who watch the picture grow.
+//! Downscales finished tiles for the live preview of an image.
 
 use std::io;
 use std::ops::Range;
 
-use super::params::Params;
+use super::params::ImageParams;
 use super::tile::RGB_BYTES;
 use super::{bands, grid::Rect};
-use crate::picture::png::{self, PngWriter};
-use crate::picture::{Size, small};
-use crate::{Piece, Results};
+use crate::raster::png::{self, PngWriter};
+use crate::raster::{Size, in_memory_png};
+use crate::{PreviewPatch, ResultReader};
 
-/// Pixels across and down of which each pixel of a small picture is the mean.
-const SAMPLES: u32 = 4;
+/// Width and height of the grid of source pixels (filter taps) that are averaged for each preview pixel.
+const TAPS_PER_AXIS: u32 = 4;
 
-/// Returns the part of a small picture that a tile fills; None: no pixel of the small picture is in it. The small picture has at most so many
-/// pixels across and down. Each of them is the mean of some pixels all over what it stands for.
-pub(super) fn piece(params: &Params, tile: u32, results: &dyn Results, most: Size) -> io::Result<Option<Piece>> {
+/// Downscales a tile to its part of a preview that fits within `max_size`.
+///
+/// Returns `None` if the tile does not contain the center of any preview pixel.
+pub(super) fn downscale_tile(
+    params: &ImageParams,
+    tile: u32,
+    results: &dyn ResultReader,
+    max_size: Size,
+) -> io::Result<Option<PreviewPatch>> {
     let size = params.tiling.size;
     let rect = params.tiling.rect(tile);
-    let whole = fitted(size, most);
-    let columns = inside(whole.width, size.width, rect.left..rect.left + rect.width);
-    let rows = inside(whole.height, size.height, rect.top..rect.top + rect.height);
+    let preview_size = fit_within(size, max_size);
+    let columns = preview_range(preview_size.width, size.width, rect.left..rect.left + rect.width);
+    let rows = preview_range(preview_size.height, size.height, rect.top..rect.top + rect.height);
     if columns.is_empty() || rows.is_empty() {
         return Ok(None);
     }
     let mut rgb = Vec::new();
-    let mut source = Rows { params, tile, rect, results, band: None };
-    for y in rows.clone() {
+    let mut reader = TileRowReader { params, tile, rect, results, cached_band: None };
+    for preview_y in rows.clone() {
         let mut sums = vec![[0_u32; RGB_BYTES as usize]; columns.len()];
-        for y in samples(y, whole.height, size.height) {
-            let row = source.row(y.clamp(rect.top, rect.top + rect.height - 1) - rect.top)?;
-            for (x, sum) in columns.clone().zip(&mut sums) {
-                for x in samples(x, whole.width, size.width) {
-                    let at = (x.clamp(rect.left, rect.left + rect.width - 1) - rect.left) as usize * RGB_BYTES as usize;
-                    // Squares are nearly proportional to light.
-                    sum.iter_mut().zip(&row[at..]).for_each(|(sum, value)| *sum += u32::from(*value).pow(2));
+        for y in filter_taps(preview_y, preview_size.height, size.height) {
+            let row = reader.read_row(y.clamp(rect.top, rect.top + rect.height - 1) - rect.top)?;
+            for (preview_x, sum) in columns.clone().zip(&mut sums) {
+                for x in filter_taps(preview_x, preview_size.width, size.width) {
+                    let offset =
+                        (x.clamp(rect.left, rect.left + rect.width - 1) - rect.left) as usize * RGB_BYTES as usize;
+                    // Average the squares of the sRGB values, which approximate linear light.
+                    sum.iter_mut().zip(&row[offset..]).for_each(|(sum, value)| *sum += u32::from(*value).pow(2));
                 }
             }
         }
-        rgb.extend(sums.iter().flatten().map(|sum| (sum / SAMPLES.pow(2)).isqrt() as u8));
+        rgb.extend(sums.iter().flatten().map(|sum| (sum / TAPS_PER_AXIS.pow(2)).isqrt() as u8));
     }
-    let whole = (whole.width, whole.height);
-    Ok(Some(Piece { whole, at: (columns.start, rows.start), size: (columns.len() as u32, rows.len() as u32), rgb }))
+    let preview_size = (preview_size.width, preview_size.height);
+    Ok(Some(PreviewPatch {
+        preview_size,
+        offset: (columns.start, rows.start),
+        size: (columns.len() as u32, rows.len() as u32),
+        rgb,
+    }))
 }
 
-/// Returns the largest size within `most` that has the shape of `size`.
-fn fitted(size: Size, most: Size) -> Size {
-    let factor =
-        (f64::from(most.width) / f64::from(size.width)).min(f64::from(most.height) / f64::from(size.height)).min(1.0);
-    let scaled = |pixels: u32| ((f64::from(pixels) * factor) as u32).max(1);
-    Size::new(scaled(size.width), scaled(size.height))
+/// Scales `size` down to fit within `max_size`, preserving the aspect ratio.
+fn fit_within(size: Size, max_size: Size) -> Size {
+    let factor = (f64::from(max_size.width) / f64::from(size.width))
+        .min(f64::from(max_size.height) / f64::from(size.height))
+        .min(1.0);
+    let scale = |pixels: u32| ((f64::from(pixels) * factor) as u32).max(1);
+    Size::new(scale(size.width), scale(size.height))
 }
 
-/// Returns the pixel in the middle of what pixel `at` of `few` stands for, among `many`.
-fn middle(at: u32, few: u32, many: u32) -> u32 {
-    ((2 * u64::from(at) + 1) * u64::from(many) / (2 * u64::from(few))) as u32
+/// Returns the source pixel at the center of preview pixel `index`, along one axis.
+fn source_center(index: u32, preview_len: u32, source_len: u32) -> u32 {
+    ((2 * u64::from(index) + 1) * u64::from(source_len) / (2 * u64::from(preview_len))) as u32
 }
 
-/// Returns pixels all over what pixel `at` of `few` stands for, among `many`.
-fn samples(at: u32, few: u32, many: u32) -> impl Iterator<Item = u32> {
-    (0..SAMPLES).map(move |sample| middle(at * SAMPLES + sample, few * SAMPLES, many))
+/// Returns evenly spaced source pixels within the footprint of preview pixel `index`, along one axis.
+fn filter_taps(index: u32, preview_len: u32, source_len: u32) -> impl Iterator<Item = u32> {
+    (0..TAPS_PER_AXIS)
+        .map(move |tap| source_center(index * TAPS_PER_AXIS + tap, preview_len * TAPS_PER_AXIS, source_len))
 }
 
-/// Returns those of `few` pixels whose middle is in this part of `many`.
-fn inside(few: u32, many: u32, part: Range<u32>) -> Range<u32> {
-    let first = |from: u32| (0..few).collect::<Vec<_>>().partition_point(|at| middle(*at, few, many) < from) as u32;
-    first(part.start)..first(part.end)
+/// Returns the preview pixels whose centers lie in `source_range`, along one axis.
+fn preview_range(preview_len: u32, source_len: u32, source_range: Range<u32>) -> Range<u32> {
+    let first_at_or_after = |boundary: u32| {
+        (0..preview_len)
+            .collect::<Vec<_>>()
+            .partition_point(|index| source_center(*index, preview_len, source_len) < boundary) as u32
+    };
+    first_at_or_after(source_range.start)..first_at_or_after(source_range.end)
 }
 
-/// Reads rows of a tile, from the top.
-struct Rows<'a> {
-    params: &'a Params,
+/// Reads rows of RGB pixels from a tile's result, decompressing them if necessary.
+struct TileRowReader<'a> {
+    params: &'a ImageParams,
     tile: u32,
     rect: Rect,
-    results: &'a dyn Results,
-    /// Number and colours of the band that was read last, where hosts have compressed them.
-    band: Option<(u32, Vec<u8>)>,
+    results: &'a dyn ResultReader,
+    /// Index and RGB data of the most recently decompressed band.
+    cached_band: Option<(u32, Vec<u8>)>,
 }
 
-impl Rows<'_> {
-    fn row(&mut self, row: u32) -> io::Result<Vec<u8>> {
+impl TileRowReader<'_> {
+    fn read_row(&mut self, row: u32) -> io::Result<Vec<u8>> {
         let row_bytes = self.rect.width as usize * RGB_BYTES as usize;
-        if !self.params.tiling.has_bands {
-            let mut colours = vec![0; row_bytes];
-            let first = u64::from(row) * u64::from(self.rect.width);
-            self.results.read_at(self.tile, self.params.layout(self.tile).rgb_at(first), &mut colours)?;
-            return Ok(colours);
+        if !self.params.tiling.is_band_aligned {
+            let mut rgb = vec![0; row_bytes];
+            let first_pixel = u64::from(row) * u64::from(self.rect.width);
+            self.results.read_at(self.tile, self.params.tile_layout(self.tile).rgb_offset(first_pixel), &mut rgb)?;
+            return Ok(rgb);
         }
-        let rows = png::band_rows(self.params.tiling.size);
-        let number = row / rows;
-        if self.band.as_ref().is_none_or(|(known, _)| *known != number) {
-            self.band = Some((number, self.read_band(number, rows)?));
+        let band_rows = png::band_rows(self.params.tiling.size);
+        let band_index = row / band_rows;
+        if self.cached_band.as_ref().is_none_or(|(cached_index, _)| *cached_index != band_index) {
+            self.cached_band = Some((band_index, self.read_band(band_index, band_rows)?));
         }
-        let from = (row % rows) as usize * row_bytes;
-        Ok(self.band.as_ref().map(|(_, band)| band[from..from + row_bytes].to_vec()).unwrap_or_default())
+        let offset = (row % band_rows) as usize * row_bytes;
+        Ok(self.cached_band.as_ref().map(|(_, band)| band[offset..offset + row_bytes].to_vec()).unwrap_or_default())
     }
 
-    /// Reads a band: as the only one of a picture of its own.
-    fn read_band(&self, number: u32, rows: u32) -> io::Result<Vec<u8>> {
-        let rows = rows.min(self.rect.height - number * rows);
-        let mut file = Vec::new();
-        let mut picture = PngWriter::new(&mut file, Size::new(self.rect.width, rows))?;
-        bands::write(self.params, self.tile, Some(number), self.results, &mut picture)?;
-        picture.finish()?;
-        small::read(&file, u64::from(self.rect.width) * u64::from(rows) * RGB_BYTES)
+    /// Decompresses a band by wrapping it in a PNG file of its own and decoding that file.
+    fn read_band(&self, band_index: u32, band_rows: u32) -> io::Result<Vec<u8>> {
+        let rows = band_rows.min(self.rect.height - band_index * band_rows);
+        let mut png_bytes = Vec::new();
+        let mut writer = PngWriter::new(&mut png_bytes, Size::new(self.rect.width, rows))?;
+        bands::copy_to_png(self.params, self.tile, Some(band_index), self.results, &mut writer)?;
+        writer.finish()?;
+        in_memory_png::read(&png_bytes, u64::from(self.rect.width) * u64::from(rows) * RGB_BYTES)
     }
 }
 
@@ -112,13 +130,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tiles_fill_the_small_picture_without_gaps() {
-        for (few, many, parts) in [(7, 100, 3), (10, 10, 4), (3, 1_000, 7), (5, 64, 64)] {
-            let cuts: Vec<u32> = (0..=parts).map(|part| part * many / parts).collect();
-            let filled: Vec<u32> = cuts.windows(2).flat_map(|cut| inside(few, many, cut[0]..cut[1])).collect();
-            assert_eq!(filled, (0..few).collect::<Vec<_>>());
+    fn tiles_cover_preview_without_gaps() {
+        for (preview_len, source_len, tile_count) in [(7, 100, 3), (10, 10, 4), (3, 1_000, 7), (5, 64, 64)] {
+            let edges: Vec<u32> = (0..=tile_count).map(|tile| tile * source_len / tile_count).collect();
+            let covered: Vec<u32> =
+                edges.windows(2).flat_map(|pair| preview_range(preview_len, source_len, pair[0]..pair[1])).collect();
+            assert_eq!(covered, (0..preview_len).collect::<Vec<_>>());
         }
-        let fitted = [Size::new(4096, 2048), Size::square(8)].map(|size| fitted(size, Size::square(100)));
-        assert_eq!(fitted, [Size::new(100, 50), Size::square(8)]);
+        let preview_sizes = [Size::new(4096, 2048), Size::square(8)].map(|size| fit_within(size, Size::square(100)));
+        assert_eq!(preview_sizes, [Size::new(100, 50), Size::square(8)]);
     }
 }

@@ -1,62 +1,69 @@
-//! Places in a gradient by count, along a rising line. Films use one, since their frames have counts from ten to millions.
+//! A piecewise-linear mapping from iteration counts to gradient positions.
+//!
+//! Videos use it because the counts in their frames range from tens to millions.
 
 use std::fmt;
 use std::str::FromStr;
 
-/// The most points of a line.
-const MOST_POINTS: usize = 1 << 18;
+const MAX_CONTROL_POINTS: usize = 1 << 18;
 
-/// A line that never falls, from the count 1 on.
+/// A non-decreasing, piecewise-linear function from iteration counts (1 or more) to gradient positions.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Ramp {
-    /// Counts and their places, both in order; at least one.
+pub(super) struct PaletteRamp {
+    /// Control points as `(count, position)`, in ascending order. Never empty.
     points: Vec<(f64, f64)>,
 }
 
-impl Ramp {
-    /// Makes the line through points whose counts rise and whose places don't fall.
+impl PaletteRamp {
+    /// Creates a ramp. Returns `None` unless the points are in range, their counts increase and their positions never
+    /// decrease.
     pub(super) fn new(points: Vec<(f64, f64)>) -> Option<Self> {
-        let is_one = |(count, place): (f64, f64)| (1.0..1e10).contains(&count) && (0.0..1e9).contains(&place);
-        let is_line = points.iter().all(|point| is_one(*point))
-            && points.is_sorted_by(|one, next| one.0 < next.0 && one.1 <= next.1);
-        (is_line && (1..=MOST_POINTS).contains(&points.len())).then_some(Self { points })
+        let is_in_range =
+            |(count, position): (f64, f64)| (1.0..1e10).contains(&count) && (0.0..1e9).contains(&position);
+        let is_valid = points.iter().all(|point| is_in_range(*point))
+            && points.is_sorted_by(|previous, next| previous.0 < next.0 && previous.1 <= next.1);
+        (is_valid && (1..=MAX_CONTROL_POINTS).contains(&points.len())).then_some(Self { points })
     }
 
-    /// Returns the place of a count. `near` is the number of the line's part where the search begins, and becomes that of the part where it
-    /// ended: neighbours are mostly in the same.
+    /// Returns the gradient position for `count`.
+    ///
+    /// `segment_hint` is the segment to try first, and is updated to the segment that was used. Adjacent samples
+    /// usually fall in the same segment, so this avoids most binary searches.
     #[inline]
-    pub(super) fn place(&self, count: f64, near: &mut usize) -> f64 {
+    pub(super) fn position_at(&self, count: f64, segment_hint: &mut usize) -> f64 {
         let points = &self.points[..];
-        let is_in = |part: usize| {
-            points.get(part).is_none_or(|point| point.0 <= count)
-                && points.get(part + 1).is_none_or(|next| count < next.0)
+        let contains_count = |segment: usize| {
+            points.get(segment).is_none_or(|point| point.0 <= count)
+                && points.get(segment + 1).is_none_or(|next| count < next.0)
         };
-        if !is_in(*near) {
-            *near = points.partition_point(|point| point.0 <= count).saturating_sub(1);
+        if !contains_count(*segment_hint) {
+            *segment_hint = points.partition_point(|point| point.0 <= count).saturating_sub(1);
         }
-        let (one, Some(next)) = (points[*near], points.get(*near + 1)) else { return points[*near].1 };
-        let part = (count - one.0) / (next.0 - one.0);
-        one.1 + (next.1 - one.1) * part.max(0.0)
+        let (start, Some(end)) = (points[*segment_hint], points.get(*segment_hint + 1)) else {
+            return points[*segment_hint].1;
+        };
+        let t = (count - start.0) / (end.0 - start.0);
+        start.1 + (end.1 - start.1) * t.max(0.0)
     }
 }
 
-/// Writes the line as `count:place` and so on.
-impl fmt::Display for Ramp {
+/// Formats the control points as comma-separated `count:position` pairs.
+impl fmt::Display for PaletteRamp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let points: Vec<String> = self.points.iter().map(|(count, place)| format!("{count}:{place}")).collect();
+        let points: Vec<String> = self.points.iter().map(|(count, position)| format!("{count}:{position}")).collect();
         f.write_str(&points.join(","))
     }
 }
 
-impl FromStr for Ramp {
+impl FromStr for PaletteRamp {
     type Err = ();
 
     fn from_str(text: &str) -> Result<Self, ()> {
-        let point = |text: &str| {
-            let (count, place) = text.split_once(':')?;
-            Some((count.parse().ok()?, place.parse().ok()?))
+        let parse_point = |text: &str| {
+            let (count, position) = text.split_once(':')?;
+            Some((count.parse().ok()?, position.parse().ok()?))
         };
-        text.split(',').map(point).collect::<Option<_>>().and_then(Self::new).ok_or(())
+        text.split(',').map(parse_point).collect::<Option<_>>().and_then(Self::new).ok_or(())
     }
 }
 
@@ -65,21 +72,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_are_on_the_line_wherever_the_search_begins() {
-        let ramp = Ramp::new(vec![(1.0, 0.0), (5.0, 2.0), (6.0, 2.0), (10.0, 4.0)]).unwrap();
-        for near in 0..4 {
-            let places = [1.0, 2.0, 5.5, 8.0, 10.0, 1e9].map(|count| ramp.place(count, &mut near.clone()));
-            assert_eq!(places, [0.0, 0.5, 2.0, 3.0, 4.0, 4.0]);
+    fn interpolation_is_independent_of_segment_hint() {
+        let ramp = PaletteRamp::new(vec![(1.0, 0.0), (5.0, 2.0), (6.0, 2.0), (10.0, 4.0)]).unwrap();
+        for segment_hint in 0..4 {
+            let positions =
+                [1.0, 2.0, 5.5, 8.0, 10.0, 1e9].map(|count| ramp.position_at(count, &mut segment_hint.clone()));
+            assert_eq!(positions, [0.0, 0.5, 2.0, 3.0, 4.0, 4.0]);
         }
     }
 
     #[test]
-    fn what_was_written_is_read_back_and_nothing_else_is() {
-        let ramp = Ramp::new(vec![(1.0, 0.0), (5.125, 2.001)]).unwrap();
+    fn text_round_trips_and_invalid_text_is_rejected() {
+        let ramp = PaletteRamp::new(vec![(1.0, 0.0), (5.125, 2.001)]).unwrap();
         assert_eq!(ramp.to_string(), "1:0,5.125:2.001");
         assert_eq!(ramp.to_string().parse(), Ok(ramp));
         for text in ["", "1", "1:0,1:2", "1:3,2:2", "0:1", "1:NaN", "1:-1", "1:0,"] {
-            assert_eq!(text.parse::<Ramp>(), Err(()), "{text}");
+            assert_eq!(text.parse::<PaletteRamp>(), Err(()), "{text}");
         }
     }
 }

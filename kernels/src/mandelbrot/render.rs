@@ -1,132 +1,163 @@
-//! Computes the tiles of an image on a host: iterates their points, then colors, shades and averages them.
+//! Renders the tiles of an image on a host: iterates the samples, then colors, shades and averages them.
 
 use std::sync::Arc;
 
-use super::deep::{self, Deep, Part, Place, Preloaded};
+use super::deep::{self, DeepLocation, PerturbationReference, PreloadedOrbit, RenderRegion};
 use super::grid::Rect;
 use super::palettes::Palette;
-use super::params::Params;
+use super::params::ImageParams;
 use super::tile::{self, TilePainter};
-use super::{bands, escape, limit, samples, shading};
+use super::{bands, escape, iteration_limit, shading, supersampling};
 use crate::simd::Simd;
-use crate::{Cancel, Compute, ComputeError, Prepared};
+use crate::{CancelFlag, Compute, ComputeError, SharedOnceCell};
 
-/// Width below which colours begin at the picture's least count. 64-bit numbers draw no picture so narrow, so that its colours don't depend
-/// on its size.
-const WIDEST_FROM_LEAST: f64 = 1e-14;
+/// In images narrower than this, the palette starts at the minimum iteration count by default.
+///
+/// Such images use perturbation at every resolution, so their colors do not depend on the resolution.
+const AUTO_PALETTE_START_WIDTH: f64 = 1e-14;
 
-/// Paints the points of a rectangle.
-type Source<'a> = dyn Fn(Rect, &mut TilePainter<'_>) -> Result<(), ComputeError> + 'a;
+/// A callback that passes the iteration results for a rectangle of samples to a painter.
+type SampleSource<'a> = dyn Fn(Rect, &mut TilePainter<'_>) -> Result<(), ComputeError> + 'a;
 
-/// A picture whose tiles can be computed here.
+/// Renders the tiles of one image.
 #[derive(Debug)]
-pub struct Tiles {
-    params: Params,
+pub struct TileRenderer {
+    params: ImageParams,
     palette: Arc<Palette>,
     simd: Simd,
-    deep: Prepared<Deep>,
-    /// The least count of a deep picture.
-    least: Prepared<u32>,
-    preloaded: Preloaded,
+    reference: SharedOnceCell<PerturbationReference>,
+    /// The minimum iteration count among the probes of a deep zoom.
+    min_count: SharedOnceCell<u32>,
+    preloaded: PreloadedOrbit,
 }
 
-impl Tiles {
-    /// Makes tiles that are computed with this instruction set, or with the fastest that this CPU has.
-    pub fn new(params: Params, simd: Simd) -> Self {
-        let palette = Arc::new(Palette::new(&params.colours, params.mapping));
-        Self { simd, ..Self::of_film(params, palette, None) }
+impl TileRenderer {
+    /// Creates a renderer that uses the instruction set `simd`, or the fastest available one if the CPU lacks it.
+    pub fn new(params: ImageParams, simd: Simd) -> Self {
+        let palette = Arc::new(Palette::new(&params.palette, params.mapping));
+        Self { simd, ..Self::with_palette(params, palette, None) }
     }
 
-    /// Makes a picture for a film, with the film's colours and an orbit that reaches far enough.
-    pub(super) fn of_film(params: Params, palette: Arc<Palette>, deep: Option<Deep>) -> Self {
-        let deep = deep.map_or_else(Prepared::default, Prepared::ready);
+    /// Creates a renderer with a prebuilt palette, such as that of a video. If `reference` is set, its orbit must be
+    /// long enough for this image.
+    pub(super) fn with_palette(
+        params: ImageParams,
+        palette: Arc<Palette>,
+        reference: Option<PerturbationReference>,
+    ) -> Self {
+        let reference = reference.map_or_else(SharedOnceCell::default, SharedOnceCell::with_value);
         Self {
             params,
             palette,
-            simd: Simd::chosen(),
-            deep,
-            least: Prepared::default(),
-            preloaded: Preloaded::default(),
+            simd: Simd::selected(),
+            reference,
+            min_count: SharedOnceCell::default(),
+            preloaded: PreloadedOrbit::default(),
         }
     }
 
-    /// Makes a tile's result of points that `source` paints.
-    pub(super) fn draw(&self, task: u32, source: &Source<'_>, cancel: &Cancel) -> Result<Vec<u8>, ComputeError> {
-        let layout = self.params.layout(task);
+    /// Builds a tile's uncompressed result from the samples that `source` provides.
+    pub(super) fn render_tile(
+        &self,
+        task: u32,
+        source: &SampleSource<'_>,
+        cancel: &CancelFlag,
+    ) -> Result<Vec<u8>, ComputeError> {
+        let layout = self.params.tile_layout(task);
         let rect = self.params.tiling.rect(task);
-        let mut result = vec![0; layout.bytes() as usize];
-        let colored = self.floor(cancel)?..self.params.iterations;
-        // Both closures paint a rectangle of points, and return the sum of their counts.
-        let points = |rect, layout, result: &mut [u8], heights: &mut [f64]| {
-            let mut painter = TilePainter::new(&self.palette, colored.clone(), layout, result, heights);
-            source(rect, &mut painter).map(|()| painter.sum())
+        let mut result = vec![0; layout.total_bytes() as usize];
+        let count_range = self.palette_start(cancel)?..self.params.max_iterations;
+        // Both closures paint a rectangle of samples and return the sum of their iteration counts.
+        let paint_samples = |rect, layout, result: &mut [u8], smooth_counts: &mut [f64]| {
+            let mut painter = TilePainter::new(&self.palette, count_range.clone(), layout, result, smooth_counts);
+            source(rect, &mut painter).map(|()| painter.count_sum())
         };
-        let paint = |rect, layout, result: &mut [u8]| match self.params.colours.are_shaded() {
-            true => shading::shade(&self.params, rect, layout, result, points),
-            false => points(rect, layout, result, &mut []),
+        let paint_rect = |rect, layout, result: &mut [u8]| match self.params.palette.is_shaded() {
+            true => shading::shade(&self.params, rect, layout, result, paint_samples),
+            false => paint_samples(rect, layout, result, &mut []),
         };
-        let sum = match self.params.samples {
-            1 => paint(rect, layout, &mut result)?,
-            across => samples::average(across, rect, layout, &mut result, paint)?,
+        let count_sum = match self.params.samples_per_axis {
+            1 => paint_rect(rect, layout, &mut result)?,
+            samples_per_axis => supersampling::supersample(samples_per_axis, rect, layout, &mut result, paint_rect)?,
         };
-        result[..tile::HEADER_BYTES as usize].copy_from_slice(&sum.to_le_bytes());
+        result[..tile::HEADER_BYTES as usize].copy_from_slice(&count_sum.to_le_bytes());
         Ok(result)
     }
 
-    /// Returns the count at which colours begin.
-    fn floor(&self, cancel: &Cancel) -> Result<u32, ComputeError> {
-        match (self.params.from_count, &self.params.deep) {
+    /// Returns the iteration count at which the palette starts.
+    fn palette_start(&self, cancel: &CancelFlag) -> Result<u32, ComputeError> {
+        match (self.params.palette_start, &self.params.deep_location) {
             (Some(count), _) => Ok(count),
-            (None, Some(place)) if self.params.width < WIDEST_FROM_LEAST => self.least(place, cancel),
+            (None, Some(location)) if self.params.width < AUTO_PALETTE_START_WIDTH => self.min_count(location, cancel),
             (None, _) => Ok(0),
         }
     }
 
-    /// Returns the least count of a deep picture, whose first many thousand steps are the same for all pixels.
-    fn least(&self, place: &Place, cancel: &Cancel) -> Result<u32, ComputeError> {
-        let deep = self.deep(place, cancel)?;
-        let limit = self.params.iterations;
-        let counts = || limit::deep_counts(&deep, place, &self.params, limit, cancel);
-        let least = || Ok(counts()?.into_iter().filter(|count| *count < limit).min().unwrap_or_default());
-        let least = self.least.get(cancel, least)?;
-        Ok(*least)
+    /// Estimates the minimum iteration count of a deep zoom, where all samples share many thousands of initial
+    /// iterations.
+    fn min_count(&self, location: &DeepLocation, cancel: &CancelFlag) -> Result<u32, ComputeError> {
+        let reference = self.reference(location, cancel)?;
+        let limit = self.params.max_iterations;
+        let probe_counts = || iteration_limit::probe_deep_counts(&reference, location, &self.params, limit, cancel);
+        let find_min_count =
+            || Ok(probe_counts()?.into_iter().filter(|count| *count < limit).min().unwrap_or_default());
+        let min_count = self.min_count.get_or_try_init(cancel, find_min_count)?;
+        Ok(*min_count)
     }
 
-    fn deep(&self, place: &Place, cancel: &Cancel) -> Result<Arc<Deep>, ComputeError> {
-        let length = self.params.orbit_length(self.params.iterations);
-        let orbit = || place.orbit(self.preloaded.take(), length, cancel);
-        let make = || Ok(Deep::along(orbit()?, place.reach(self.params.points()), length));
-        self.deep.get(cancel, make)
+    /// Returns the reference orbit and its approximation steps, computing them on first use.
+    fn reference(
+        &self,
+        location: &DeepLocation,
+        cancel: &CancelFlag,
+    ) -> Result<Arc<PerturbationReference>, ComputeError> {
+        let orbit_length = self.params.orbit_length(self.params.max_iterations);
+        let compute_orbit = || location.compute_orbit(self.preloaded.take(), orbit_length, cancel);
+        let build_reference = || {
+            Ok(PerturbationReference::from_orbit(
+                compute_orbit()?,
+                location.max_offset(self.params.sample_grid_size()),
+                orbit_length,
+            ))
+        };
+        self.reference.get_or_try_init(cancel, build_reference)
     }
 
-    /// Computes a rectangle of points.
-    fn compute_points(&self, rect: Rect, painter: &mut TilePainter<'_>, cancel: &Cancel) -> Result<(), ComputeError> {
+    /// Iterates the samples in `rect` and passes the results to `painter`.
+    fn iterate_samples(
+        &self,
+        rect: Rect,
+        painter: &mut TilePainter<'_>,
+        cancel: &CancelFlag,
+    ) -> Result<(), ComputeError> {
         let params = &self.params;
-        let limit = self.params.iterations;
-        match &params.deep {
-            None => escape::compute(self.simd, &params.grid(), rect, limit, painter, cancel)?,
-            Some(place) => {
-                let part = Part { size: params.points(), rotation: params.rotation(), rect, limit };
-                deep::compute(self.simd, &*self.deep(place, cancel)?, place, part, painter, cancel)?;
+        let max_iterations = self.params.max_iterations;
+        match &params.deep_location {
+            None => escape::compute(self.simd, &params.sample_grid(), rect, max_iterations, painter, cancel)?,
+            Some(location) => {
+                let part =
+                    RenderRegion { size: params.sample_grid_size(), rotation: params.rotation(), rect, max_iterations };
+                deep::compute(self.simd, &*self.reference(location, cancel)?, location, part, painter, cancel)?;
             }
         }
         Ok(())
     }
 }
 
-impl Compute for Tiles {
+impl Compute for TileRenderer {
     fn preload(&self, precomputed: &[u8]) {
         self.preloaded.set(precomputed);
     }
 
-    fn compute(&self, task: u32, cancel: &Cancel) -> Result<Vec<u8>, ComputeError> {
-        let tasks = self.params.tiling.count();
-        if task >= tasks {
-            return Err(ComputeError::NoSuchTask { task, tasks });
+    fn compute(&self, task: u32, cancel: &CancelFlag) -> Result<Vec<u8>, ComputeError> {
+        let task_count = self.params.tiling.tile_count();
+        if task >= task_count {
+            return Err(ComputeError::NoSuchTask { task, task_count });
         }
-        let mut result = self.draw(task, &|rect, painter| self.compute_points(rect, painter, cancel), cancel)?;
-        if self.params.tiling.has_bands {
-            bands::pack(&self.params, self.params.layout(task), &mut result);
+        let mut result =
+            self.render_tile(task, &|rect, painter| self.iterate_samples(rect, painter, cancel), cancel)?;
+        if self.params.tiling.is_band_aligned {
+            bands::compress(&self.params, self.params.tile_layout(task), &mut result);
         }
         Ok(result)
     }

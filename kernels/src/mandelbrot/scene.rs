@@ -1,359 +1,412 @@
-//! Resolves the options of an image. The command line takes precedence over the `--location` file, and that over the `--view` preset.
+//! Resolves the options of an image into its parameters.
+//!
+//! The command line takes precedence over the `--location` file, which takes precedence over the `--view` preset.
 
 use std::sync::Arc;
 
-use super::coloring::Coloring;
-use super::deep::{Decimal, Orbit, Place};
-use super::grid::Point;
-use super::limit::Sample;
-use super::location::Location;
-use super::location::saved::{self, Coordinates};
-use super::options::{COUNTS, FORMAT_2, TILES_DIR};
-use super::palettes::{Colours, Transfer};
-use super::params::Params;
-use super::samples::MOST_ACROSS;
-use super::tiles::Tiling;
+use super::coloring::ColorOptions;
+use super::deep::{Decimal, DeepLocation, ReferenceOrbit};
+use super::grid::ComplexPoint;
+use super::iteration_limit::LimitSearch;
+use super::location::LocationFile;
+use super::location::metadata::{self, ViewCoordinates};
+use super::options::{COUNTS_OUTPUT, FORMAT_2, TILES_DIR_OUTPUT};
+use super::palettes::{PaletteSource, TransferFunction};
+use super::params::ImageParams;
+use super::supersampling::MAX_SAMPLES_PER_AXIS;
+use super::tiling::Tiling;
 use super::{palette_file, tile, views};
-use crate::picture::Size;
-use crate::typed::{given, named, number, pair, refused, unreadable};
-use crate::{OptionError, Request};
+use crate::option_parser::{
+    invalid_value_error, option_error, parse_choice, parse_dimensions, parse_number, parse_option,
+};
+use crate::raster::Size;
+use crate::{OptionError, PlanRequest};
 
-/// The minimum width.
-const NARROWEST: &str = "1e-5000";
+/// The minimum width in the complex plane.
+const MIN_WIDTH: &str = "1e-5000";
 
 /// An image with all options resolved.
 #[derive(Debug, Clone)]
-pub struct Scene {
-    /// The center with all its digits, as for `--center`.
+pub struct FractalScene {
+    /// The center at full precision, in the syntax of `--center`.
     pub center: String,
-    /// The width, as for `--width`.
+    /// The width, in the syntax of `--width`.
     pub width: String,
-    /// What hosts need to compute the image.
-    pub params: Params,
-    pub(super) coloring: Coloring,
-    /// The parameters as a location file. Images of format 2 have none.
-    pub(super) description: Option<String>,
-    /// Messages about what Titan has chosen or ignored.
+    /// The parameters that hosts need to render the image.
+    pub params: ImageParams,
+    pub(super) color_options: ColorOptions,
+    /// The parameters, formatted as a location file. `None` for batches stored in format 2.
+    pub(super) location_text: Option<String>,
+    /// Messages about settings that Titan chose automatically or ignored.
     pub notices: Vec<String>,
-    /// The reference orbit, if choosing the iteration limit needed it.
-    pub(super) orbit: Option<Arc<Orbit>>,
+    /// The reference orbit, if the search for an iteration limit computed one.
+    pub(super) orbit: Option<Arc<ReferenceOrbit>>,
 }
 
-impl Scene {
+impl FractalScene {
     /// Resolves the options of `titan run mandelbrot`.
     ///
     /// # Errors
-    /// An option or a file is invalid.
-    pub fn of(typed: &Request) -> Result<Self, OptionError> {
-        Self::with_default_view(typed, views::NAMES[0])
+    /// Returns an error if an option or a file is invalid.
+    pub fn from_request(cli_request: &PlanRequest) -> Result<Self, OptionError> {
+        Self::with_default_view(cli_request, views::NAMES[0])
     }
 
-    pub(super) fn with_default_view(typed: &Request, view: &str) -> Result<Self, OptionError> {
-        let mut location = Location::of(typed, size(typed)?)?;
-        // Files specify a height, so the width depends on the size, which Titan's own files specify too.
-        if let Some(size) = location.options.get("size").filter(|_| !typed.options.contains_key("size")) {
-            location = Location::of(
-                typed,
-                pair(size).ok_or_else(|| unreadable("size", size, "correct the --location file"))?,
+    pub(super) fn with_default_view(cli_request: &PlanRequest, default_view: &str) -> Result<Self, OptionError> {
+        let mut location = LocationFile::from_request(cli_request, parse_size(cli_request)?)?;
+        // Location files specify a height, so the width depends on the aspect ratio. Titan's own files also specify the
+        // image size, so parse those again with that size.
+        if let Some(size) = location.options.get("size").filter(|_| !cli_request.options.contains_key("size")) {
+            location = LocationFile::from_request(
+                cli_request,
+                parse_dimensions(size)
+                    .ok_or_else(|| invalid_value_error("size", size, "correct the --location file"))?,
             )?;
         }
-        let Location { options, mut notices } = location;
-        notices.extend(typed.options.get("palette").and_then(|text| palette_file::notice(text)));
-        if typed.options.contains_key("view") && typed.options.contains_key("location") {
+        let LocationFile { options, mut notices } = location;
+        notices
+            .extend(cli_request.options.get("palette").and_then(|text| palette_file::unsupported_feature_notice(text)));
+        if cli_request.options.contains_key("view") && cli_request.options.contains_key("location") {
             notices.push(
                 "--location takes precedence over --view; to move the image, use --center and --width".to_owned(),
             );
         }
-        let mut request = typed.clone();
-        request.options.entry("view".to_owned()).or_insert_with(|| view.to_owned());
+        let mut merged_request = cli_request.clone();
+        merged_request.options.entry("view".to_owned()).or_insert_with(|| default_view.to_owned());
         for (name, value) in options {
-            request.options.entry(name.to_owned()).or_insert(value);
+            merged_request.options.entry(name.to_owned()).or_insert(value);
         }
-        Self::resolve(&request, typed, notices).map_err(|error| {
+        Self::resolve(&merged_request, cli_request, notices).map_err(|error| {
             let OptionError { option, reason, hint } = &error;
-            let is_from_file = request.options.contains_key(option) && !typed.options.contains_key(option);
+            let is_from_file = merged_request.options.contains_key(option) && !cli_request.options.contains_key(option);
             let reason = format!("invalid {option} in the file: {reason}");
             if is_from_file { OptionError { option: "location".to_owned(), reason, hint: hint.clone() } } else { error }
         })
     }
 
-    /// Resolves a request that includes the options of the location file.
-    fn resolve(request: &Request, typed: &Request, mut notices: Vec<String>) -> Result<Self, OptionError> {
-        let view = &views::VIEWS[named(request, "view", views::NAMES)?];
-        let text = |name: &str, preset| request.options.get(name).map_or(preset, |text: &String| text.trim());
-        let at = Coordinates { center: text("center", view.center), width: text("width", view.width) };
-        let coloring = Coloring::of(request)?;
-        let mut params = params(request, at, &coloring, view.iterations)?;
+    /// Resolves `request`, which is `cli_request` merged with the options from the location file.
+    fn resolve(
+        request: &PlanRequest,
+        cli_request: &PlanRequest,
+        mut notices: Vec<String>,
+    ) -> Result<Self, OptionError> {
+        let view = &views::VIEWS[parse_choice(request, "view", views::NAMES)?];
+        let option_or = |name: &str, preset| request.options.get(name).map_or(preset, |value: &String| value.trim());
+        let coordinates =
+            ViewCoordinates { center: option_or("center", view.center), width: option_or("width", view.width) };
+        let color_options = ColorOptions::from_request(request)?;
+        let mut params = build_params(request, coordinates, &color_options, view.max_iterations)?;
         let is_format_2 = request.options.contains_key(FORMAT_2);
         let sets_location =
-            |request: &Request| ["center", "width"].iter().any(|name| request.options.contains_key(*name));
-        let limit = iterations(request, typed)?;
-        let is_custom = sets_location(request);
-        // A file's limit is meant for the file's own location, and a preset's for the preset's.
-        let may_raise = match limit {
-            Some(Limit::Fixed(limit)) => {
-                params.iterations = limit;
-                sets_location(typed) && !typed.options.contains_key("iterations")
+            |request: &PlanRequest| ["center", "width"].iter().any(|name| request.options.contains_key(*name));
+        let requested_limit = parse_iteration_limit(request, cli_request)?;
+        let has_custom_location = sets_location(request);
+        // The limit of a file or preset suits only its own location, so it may be raised if the location is overridden.
+        let may_raise = match requested_limit {
+            Some(IterationLimit::Fixed(limit)) => {
+                params.max_iterations = limit;
+                sets_location(cli_request) && !cli_request.options.contains_key("iterations")
             }
-            _ => is_custom,
+            _ => has_custom_location,
         };
-        let mut sample = Sample::of(&params);
-        let default = params.iterations;
-        let limit = match limit {
-            Some(Limit::Auto) => sample.best_limit(),
-            None if is_custom && params.is_too_narrow() => sample.best_limit(),
+        let mut search = LimitSearch::new(&params);
+        let default_limit = params.max_iterations;
+        let limit = match requested_limit {
+            Some(IterationLimit::Auto) => search.find_limit(),
+            None if has_custom_location && params.exceeds_f64_precision() => search.find_limit(),
             _ if may_raise && !is_format_2 => {
-                let limit = sample.raised_limit();
+                let limit = search.raise_limit_if_unresolved();
                 let notice =
-                    format!("raised the iteration limit from {default} to {limit}; use --iterations N to set it");
-                notices.extend((limit != default).then_some(notice));
+                    format!("raised the iteration limit from {default_limit} to {limit}; use --iterations N to set it");
+                notices.extend((limit != default_limit).then_some(notice));
                 limit
             }
-            _ => default,
+            _ => default_limit,
         };
-        let orbit = sample.orbit;
-        params.iterations = limit;
-        params.check()?;
-        let description = (!is_format_2).then(|| saved::text(at, &params, &coloring.options()));
-        let [center, width] = [at.center, at.width].map(str::to_owned);
-        Ok(Self { center, width, params, coloring, description, notices, orbit })
+        let orbit = search.orbit;
+        params.max_iterations = limit;
+        params.validate()?;
+        let location_text =
+            (!is_format_2).then(|| metadata::format_location(coordinates, &params, &color_options.to_option_values()));
+        let [center, width] = [coordinates.center, coordinates.width].map(str::to_owned);
+        Ok(Self { center, width, params, color_options, location_text, notices, orbit })
     }
 
-    /// True if the palette is not the default.
+    /// Returns true if the palette is not the default.
     pub fn has_custom_palette(&self) -> bool {
-        self.params.colours != Colours::Named(0)
+        self.params.palette != PaletteSource::Builtin(0)
     }
 
-    /// True if the image is rotated.
+    /// Returns true if the image is rotated.
     pub fn is_rotated(&self) -> bool {
         self.params.rotation_degrees != 0.0
     }
 }
 
 /// The value of `--iterations`.
-enum Limit {
+enum IterationLimit {
     Auto,
     Fixed(u32),
 }
 
-/// Reads the iteration limit of a request that includes the options of the location file.
-fn iterations(request: &Request, typed: &Request) -> Result<Option<Limit>, OptionError> {
-    let limit = |text: &str| if text == "auto" { Some(Limit::Auto) } else { number(text).map(Limit::Fixed) };
-    match request.options.get("iterations").filter(|_| !typed.options.contains_key("iterations")) {
-        None => given(typed, "iterations", limit, "expected an integer, such as 1000, or auto"),
+/// Parses the iteration limit from the command line, or else from the location file's options in `request`.
+fn parse_iteration_limit(
+    request: &PlanRequest,
+    cli_request: &PlanRequest,
+) -> Result<Option<IterationLimit>, OptionError> {
+    let parse_limit = |text: &str| {
+        if text == "auto" { Some(IterationLimit::Auto) } else { parse_number(text).map(IterationLimit::Fixed) }
+    };
+    match request.options.get("iterations").filter(|_| !cli_request.options.contains_key("iterations")) {
+        None => parse_option(cli_request, "iterations", parse_limit, "expected an integer, such as 1000, or auto"),
         Some(text) => {
-            let limit = number(text).filter(|limit| (1..u32::MAX).contains(limit));
+            let limit = parse_number(text).filter(|limit| (1..u32::MAX).contains(limit));
             let reason = || format!("the file's iteration limit {text} is not between 1 and {}", u32::MAX - 1);
             let hint = "override the limit with --iterations N or --iterations auto";
-            limit.map(|limit| Some(Limit::Fixed(limit))).ok_or_else(|| refused("location", reason(), hint))
+            limit
+                .map(|limit| Some(IterationLimit::Fixed(limit)))
+                .ok_or_else(|| option_error("location", reason(), hint))
         }
     }
 }
 
-fn params(request: &Request, at: Coordinates<'_>, coloring: &Coloring, iterations: u32) -> Result<Params, OptionError> {
-    let Coordinates { center, width } = at;
-    let mapping = coloring.mapping();
-    let angle = |text: &str| number(text).filter(|angle: &f64| angle.is_finite());
-    // Kalles Fraktaler maps absolute counts to colors.
-    let absolute = (mapping.transfer != Transfer::Logarithm).then_some(0);
-    let mut params = Params {
-        center: point(center).ok_or_else(|| unreadable("center", center, "expected RE,IM, such as -0.746,0.102"))?,
-        width: number(width).ok_or_else(|| {
-            unreadable("width", width, "expected a positive number; a width of 3 shows the whole set")
+fn build_params(
+    request: &PlanRequest,
+    coordinates: ViewCoordinates<'_>,
+    color_options: &ColorOptions,
+    max_iterations: u32,
+) -> Result<ImageParams, OptionError> {
+    let ViewCoordinates { center, width } = coordinates;
+    let mapping = color_options.image_mapping();
+    let parse_angle = |text: &str| parse_number(text).filter(|angle: &f64| angle.is_finite());
+    // Non-logarithmic mappings come from Kalles Fraktaler, which maps absolute iteration counts to colors.
+    let default_palette_start = (mapping.transfer != TransferFunction::Logarithm).then_some(0);
+    let mut params = ImageParams {
+        center: parse_point(center)
+            .ok_or_else(|| invalid_value_error("center", center, "expected RE,IM, such as -0.746,0.102"))?,
+        width: parse_number(width).ok_or_else(|| {
+            invalid_value_error("width", width, "expected a positive number; a width of 3 shows the whole set")
         })?,
-        tiling: Tiling::whole(size(request)?),
-        iterations,
-        colours: coloring.palette.colours.clone(),
-        has_counts: request.outputs.contains(COUNTS),
-        deep: None,
-        samples: given(request, "samples", side, "expected a square number up to 256: 1, 4, 9, 16, …")?.unwrap_or(1),
-        from_count: given(request, "from-count", number, "expected an integer, such as 1000")?.or(absolute),
-        rotation_degrees: given(request, "rotate", angle, "expected an angle in degrees, such as 30")?.unwrap_or(0.0),
+        tiling: Tiling::single_tile(parse_size(request)?),
+        max_iterations,
+        palette: color_options.palette.source.clone(),
+        has_counts: request.outputs.contains(COUNTS_OUTPUT),
+        deep_location: None,
+        samples_per_axis: parse_option(
+            request,
+            "samples",
+            parse_samples_per_axis,
+            "expected a square number up to 256: 1, 4, 9, 16, …",
+        )?
+        .unwrap_or(1),
+        palette_start: parse_option(request, "from-count", parse_number, "expected an integer, such as 1000")?
+            .or(default_palette_start),
+        rotation_degrees: parse_option(request, "rotate", parse_angle, "expected an angle in degrees, such as 30")?
+            .unwrap_or(0.0),
         mapping,
     };
-    params.tiling = tiling(request, &params)?;
-    if params.is_too_narrow() || params.needs_perturbation() && !request.options.contains_key(FORMAT_2) {
-        params.deep = place(center, width, params.points().width)?;
+    params.tiling = choose_tiling(request, &params)?;
+    if params.exceeds_f64_precision() || params.needs_perturbation() && !request.options.contains_key(FORMAT_2) {
+        params.deep_location = parse_deep_location(center, width, params.sample_grid_size().width)?;
     }
-    params.check()?;
+    params.validate()?;
     Ok(params)
 }
 
-fn size(request: &Request) -> Result<Size, OptionError> {
-    Ok(given(request, "size", pair, "expected WIDTHxHEIGHT, such as 4096x4096")?.unwrap_or(Size::square(4096)))
+fn parse_size(request: &PlanRequest) -> Result<Size, OptionError> {
+    Ok(parse_option(request, "size", parse_dimensions, "expected WIDTHxHEIGHT, such as 4096x4096")?
+        .unwrap_or(Size::square(4096)))
 }
 
-/// Reads the exact location of an image. Returns `None` if the center is not a pair of finite numbers, or the width is not positive.
-pub(super) fn place(center: &str, text: &str, columns: u32) -> Result<Option<Place>, OptionError> {
-    let too_narrow =
-        || refused("width", format!("{text} is below the minimum of {NARROWEST}"), "use a width of at least 1e-5000");
-    let width = match Decimal::parse(text) {
-        // Only the exponent of such a number can be out of range.
-        None if number(text) == Some(0.0) && !text.starts_with('-') => return Err(too_narrow()),
+/// Parses the location of a deep zoom in arbitrary precision.
+///
+/// Returns `None` if the center is not a pair of finite numbers, or the width is not positive.
+pub(super) fn parse_deep_location(
+    center: &str,
+    width_text: &str,
+    columns: u32,
+) -> Result<Option<DeepLocation>, OptionError> {
+    let too_narrow_error = || {
+        option_error(
+            "width",
+            format!("{width_text} is below the minimum of {MIN_WIDTH}"),
+            "use a width of at least 1e-5000",
+        )
+    };
+    let width = match Decimal::parse(width_text) {
+        // If f64 rounds the width to 0, `Decimal` rejected it only because its exponent is too small.
+        None if parse_number(width_text) == Some(0.0) && !width_text.starts_with('-') => return Err(too_narrow_error()),
         width => width.filter(Decimal::is_positive),
     };
     let parts = center.split(',').map(|part| Decimal::parse(part.trim())).collect::<Option<Vec<_>>>();
     let (Some(width), Some([re, im])) = (width, parts.as_deref()) else { return Ok(None) };
-    let least = Decimal::parse(NARROWEST).expect("it is a number");
-    match width.octaves_above(&least) {
-        Some(octaves) if octaves > -1e-9 => Ok(Place::of([re, im], &width, columns)),
-        _ if number(text).is_some_and(|width: f64| width > 1.0) => Ok(None),
-        _ => Err(too_narrow()),
+    let min_width = Decimal::parse(MIN_WIDTH).expect("the minimum width is a valid decimal");
+    match width.log2_ratio(&min_width) {
+        Some(octaves) if octaves > -1e-9 => Ok(DeepLocation::new([re, im], &width, columns)),
+        _ if parse_number(width_text).is_some_and(|width: f64| width > 1.0) => Ok(None),
+        _ => Err(too_narrow_error()),
     }
 }
 
-/// Cuts the picture into tiles. `auto` is asked only about sizes that are within bounds.
-fn tiling(request: &Request, params: &Params) -> Result<Tiling, OptionError> {
+/// Returns the tiling that `--tiles` specifies. For `auto`, validates the image size first.
+fn choose_tiling(request: &PlanRequest, params: &ImageParams) -> Result<Tiling, OptionError> {
     let hint = "expected COLSxROWS, such as 8x8, or auto";
-    let value = |text: &str| if text == "auto" { Some(None) } else { pair(text).map(Some) };
-    if let Some(Some(tiles)) = given(request, "tiles", value, hint)? {
+    let parse_tiles = |text: &str| if text == "auto" { Some(None) } else { parse_dimensions(text).map(Some) };
+    if let Some(Some(tiles)) = parse_option(request, "tiles", parse_tiles, hint)? {
         return Ok(Tiling::new(params.tiling.size, tiles));
     }
-    params.check_size()?;
+    params.validate_size()?;
     let bytes_per_pixel = tile::RGB_BYTES + if params.has_counts { tile::COUNT_BYTES } else { 0 };
-    // Files of tiles are made of pixels.
-    let may_have_bands = !request.outputs.contains(TILES_DIR);
-    Ok(Tiling::auto(params.tiling.size, request.slots, bytes_per_pixel, may_have_bands))
+    // The files in `--tiles-dir` are written from uncompressed pixels.
+    let allow_bands = !request.outputs.contains(TILES_DIR_OUTPUT);
+    Ok(Tiling::auto(params.tiling.size, request.slots, bytes_per_pixel, allow_bands))
 }
 
-/// Reads the number of points of a pixel, and returns how many are across.
-fn side(text: &str) -> Option<u32> {
-    let points: u32 = number(text)?;
-    (1..=MOST_ACROSS).find(|across| across * across == points)
+/// Parses `--samples`, which must be a perfect square, and returns its square root.
+fn parse_samples_per_axis(text: &str) -> Option<u32> {
+    let samples_per_pixel: u32 = parse_number(text)?;
+    (1..=MAX_SAMPLES_PER_AXIS).find(|per_axis| per_axis * per_axis == samples_per_pixel)
 }
 
-/// Reads `RE,IM`.
-fn point(text: &str) -> Option<Point> {
+/// Parses `RE,IM`.
+fn parse_point(text: &str) -> Option<ComplexPoint> {
     let (re, im) = text.split_once(',')?;
-    Some(Point::new(number(re.trim())?, number(im.trim())?))
+    Some(ComplexPoint::new(parse_number(re.trim())?, parse_number(im.trim())?))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::options::{OPTIONS, PICTURE};
+    use super::super::options::{IMAGE_OUTPUT, OPTIONS};
     use super::*;
 
-    fn params(request: &Request) -> Result<Params, OptionError> {
-        Scene::of(request).map(|scene| scene.params)
+    fn try_resolve_params(request: &PlanRequest) -> Result<ImageParams, OptionError> {
+        FractalScene::from_request(request).map(|scene| scene.params)
     }
 
-    fn request(options: &[(&str, &str)]) -> Request {
-        crate::typed::request(options, &[PICTURE])
+    fn image_request(options: &[(&str, &str)]) -> PlanRequest {
+        crate::option_parser::test_request(options, &[IMAGE_OUTPUT])
     }
 
-    fn parsed(options: &[(&str, &str)]) -> Params {
-        params(&request(options)).unwrap()
+    fn resolve_params(options: &[(&str, &str)]) -> ImageParams {
+        try_resolve_params(&image_request(options)).unwrap()
     }
 
-    fn refused(option: &str, value: &str) -> (String, String) {
-        let error = params(&request(&[(option, value)])).unwrap_err();
+    fn error_and_hint(option: &str, value: &str) -> (String, String) {
+        let error = try_resolve_params(&image_request(&[(option, value)])).unwrap_err();
         (error.to_string(), error.hint.unwrap())
     }
 
     #[test]
-    fn nothing_said_is_the_whole_set() {
-        let params = parsed(&[]);
-        assert_eq!((params.center, params.width, params.iterations), (Point::new(-0.5, 0.0), 3.0, 1000));
-        assert_eq!((params.tiling.size, params.tiling.tiles), (Size::square(4096), Size::new(1, 64)));
-        assert_eq!((params.colours, params.has_counts), (Colours::Named(0), false));
+    fn defaults_show_entire_set() {
+        let params = resolve_params(&[]);
+        assert_eq!((params.center, params.width, params.max_iterations), (ComplexPoint::new(-0.5, 0.0), 3.0, 1000));
+        assert_eq!((params.tiling.size, params.tiling.tile_grid), (Size::square(4096), Size::new(1, 64)));
+        assert_eq!((params.palette, params.has_counts), (PaletteSource::Builtin(0), false));
     }
 
     #[test]
-    fn options_override_what_a_view_says() {
-        let params = parsed(&[("view", "titan"), ("width", "1e-3"), ("iterations", "77")]);
-        assert_eq!((params.center, params.width, params.iterations), (Point::new(-0.746, 0.102), 1e-3, 77));
-        assert_eq!(parsed(&[("center", " -1, .25 ")]).center, Point::new(-1.0, 0.25));
+    fn options_override_preset() {
+        let params = resolve_params(&[("view", "titan"), ("width", "1e-3"), ("iterations", "77")]);
+        assert_eq!((params.center, params.width, params.max_iterations), (ComplexPoint::new(-0.746, 0.102), 1e-3, 77));
+        assert_eq!(resolve_params(&[("center", " -1, .25 ")]).center, ComplexPoint::new(-1.0, 0.25));
     }
 
     #[test]
-    fn sizes_and_tiles_are_pairs() {
-        let params = parsed(&[("size", "640x480"), ("tiles", "3x2"), ("palette", "titan")]);
-        assert_eq!((params.tiling.size, params.tiling.tiles), (Size::new(640, 480), Size::new(3, 2)));
-        assert_eq!(params.colours, Colours::Named(1));
+    fn parses_size_tiles_and_palette() {
+        let params = resolve_params(&[("size", "640x480"), ("tiles", "3x2"), ("palette", "titan")]);
+        assert_eq!((params.tiling.size, params.tiling.tile_grid), (Size::new(640, 480), Size::new(3, 2)));
+        assert_eq!(params.palette, PaletteSource::Builtin(1));
     }
 
     #[test]
-    fn what_cannot_be_read_is_shown_with_an_example() {
-        let (error, hint) = refused("center", "1");
+    fn parse_errors_include_example() {
+        let (error, hint) = error_and_hint("center", "1");
         assert_eq!(error, "--center: invalid value '1'");
         assert_eq!(hint, "expected RE,IM, such as -0.746,0.102");
-        assert_eq!(refused("iterations", "-5").0, "--iterations: invalid value '-5'");
-        assert_eq!(refused("size", "12").1, "expected WIDTHxHEIGHT, such as 4096x4096");
-        assert_eq!(refused("tiles", "many").1, "expected COLSxROWS, such as 8x8, or auto");
+        assert_eq!(error_and_hint("iterations", "-5").0, "--iterations: invalid value '-5'");
+        assert_eq!(error_and_hint("size", "12").1, "expected WIDTHxHEIGHT, such as 4096x4096");
+        assert_eq!(error_and_hint("tiles", "many").1, "expected COLSxROWS, such as 8x8, or auto");
     }
 
     #[test]
-    fn an_unknown_name_gets_a_suggestion() {
-        let (error, hint) = refused("view", "seahorze");
+    fn unknown_name_gets_suggestion() {
+        let (error, hint) = error_and_hint("view", "seahorze");
         assert_eq!((error.as_str(), hint.as_str()), ("--view: unknown view 'seahorze'", "did you mean 'seahorse'?"));
-        let (_, hint) = refused("palette", "vermillion");
+        let (_, hint) = error_and_hint("palette", "vermillion");
         assert!(hint.starts_with("expected one of ultra, titan, gray"), "{hint}");
     }
 
     #[test]
-    fn values_outside_their_bounds_are_refused() {
-        assert!(refused("size", "0x10").0.starts_with("--size: width and height"));
-        assert!(refused("width", "nan").0.starts_with("--width: NaN"));
-        assert!(refused("width", "0").0.starts_with("--width: 0 is out of range: the width must be positive"));
+    fn rejects_out_of_range_values() {
+        assert!(error_and_hint("size", "0x10").0.starts_with("--size: width and height"));
+        assert!(error_and_hint("width", "nan").0.starts_with("--width: NaN"));
+        assert!(error_and_hint("width", "0").0.starts_with("--width: 0 is out of range: the width must be positive"));
         for width in ["1e-9000", "1e-5001", "0.99e-5000"] {
-            assert_eq!(refused("width", width).0, format!("--width: {width} is below the minimum of 1e-5000"));
+            assert_eq!(error_and_hint("width", width).0, format!("--width: {width} is below the minimum of 1e-5000"));
         }
-        assert!(parsed(&[("width", "10e-5001"), ("iterations", "9")]).deep.is_some());
-        assert_eq!(refused("samples", "5").0, "--samples: invalid value '5'");
-        assert!(refused("iterations", "4294967295").0.starts_with("--iterations"));
-        assert!(refused("tiles", "5000x1").0.starts_with("--tiles"));
+        assert!(resolve_params(&[("width", "10e-5001"), ("iterations", "9")]).deep_location.is_some());
+        assert_eq!(error_and_hint("samples", "5").0, "--samples: invalid value '5'");
+        assert!(error_and_hint("iterations", "4294967295").0.starts_with("--iterations"));
+        assert!(error_and_hint("tiles", "5000x1").0.starts_with("--tiles"));
     }
 
     #[test]
-    fn surplus_digits_of_a_center_are_dropped() {
-        let deep = |digits| {
+    fn excess_center_digits_are_dropped() {
+        let location_with_digits = |digits| {
             let center = format!("-1.{},0", "7".repeat(digits));
-            parsed(&[("center", &center), ("width", "1e-20"), ("iterations", "9")]).deep.unwrap()
+            resolve_params(&[("center", &center), ("width", "1e-20"), ("iterations", "9")]).deep_location.unwrap()
         };
-        assert_eq!(deep(120_000), deep(100));
+        assert_eq!(location_with_digits(120_000), location_with_digits(100));
     }
 
     #[test]
-    fn named_shallow_views_use_f64_at_every_size() {
+    fn shallow_presets_use_f64_at_maximum_size() {
         for view in &views::NAMES[..7] {
-            assert_eq!(parsed(&[("view", view), ("size", "131072x131072"), ("samples", "256")]).deep, None);
+            assert_eq!(
+                resolve_params(&[("view", view), ("size", "131072x131072"), ("samples", "256")]).deep_location,
+                None
+            );
         }
     }
 
     #[test]
     fn perturbation_starts_before_f64_fails_except_in_format_2() {
         let options = [("view", "seahorse"), ("size", "200x100"), ("width", "1e-10"), ("iterations", "4000000000")];
-        let params = parsed(&options);
-        assert!((1..100 << 20).contains(&params.orbit_bytes()), "a high limit needs no more memory than before");
-        assert_eq!(parsed(&[&options[..], &[(FORMAT_2, "")]].concat()).deep, None);
+        let params = resolve_params(&options);
+        assert!(
+            (1..100 << 20).contains(&params.orbit_bytes()),
+            "the orbit of a shallow image is capped despite a high limit"
+        );
+        assert_eq!(resolve_params(&[&options[..], &[(FORMAT_2, "")]].concat()).deep_location, None);
     }
 
     #[test]
-    fn a_default_limit_is_raised_only_if_it_leaves_the_image_unresolved() {
-        let scene = |center, width, more: &[(&str, &str)]| {
-            let scene =
-                Scene::of(&request(&[&[("center", center), ("width", width), ("size", "64x36")], more].concat()));
-            scene.map(|scene| (scene.params.iterations, scene.notices.len())).unwrap()
+    fn default_limit_is_raised_only_for_unresolved_images() {
+        let limit_and_notice_count = |center, width, extra_options: &[(&str, &str)]| {
+            let scene = FractalScene::from_request(&image_request(
+                &[&[("center", center), ("width", width), ("size", "64x36")], extra_options].concat(),
+            ));
+            scene.map(|scene| (scene.params.max_iterations, scene.notices.len())).unwrap()
         };
         let seahorse = "-0.743643887037,0.131825904205";
         for width in ["1e-8", "1e-10"] {
-            assert!(matches!(scene(seahorse, width, &[]), (2000.., 1)), "{width}");
-            assert_eq!(scene(seahorse, width, &[("iterations", "1000")]), (1000, 0));
+            assert!(matches!(limit_and_notice_count(seahorse, width, &[]), (2000.., 1)), "{width}");
+            assert_eq!(limit_and_notice_count(seahorse, width, &[("iterations", "1000")]), (1000, 0));
             assert!(matches!(
-                scene(seahorse, width, &[("location", "Re: 0\nIm: 0\nZoom: 1\nIterations: 99\n")]),
+                limit_and_notice_count(seahorse, width, &[("location", "Re: 0\nIm: 0\nZoom: 1\nIterations: 99\n")]),
                 (2000.., 1)
             ));
-            assert_eq!(scene(seahorse, width, &[(FORMAT_2, "")]), (1000, 0));
+            assert_eq!(limit_and_notice_count(seahorse, width, &[(FORMAT_2, "")]), (1000, 0));
         }
         for (center, width) in
             [("-0.5,0", "3"), ("-0.746,0.102", "0.004"), ("-0.12,0.75", "1e-3"), ("-0.12,0.75", "1e-11")]
         {
-            assert_eq!(scene(center, width, &[]), (1000, 0), "{center} {width}");
+            assert_eq!(limit_and_notice_count(center, width, &[]), (1000, 0), "{center} {width}");
         }
     }
 
     #[test]
-    fn the_description_restores_all_parameters() {
+    fn location_text_restores_all_parameters() {
         let kfp = "IterDiv: 3\nColorOffset: 77\nColors: 0,0,0,255,128,0,9,9,9,\n";
         for options in [
             &[][..],
@@ -366,48 +419,53 @@ mod tests {
                 ("color-offset", "-0.1"),
             ],
         ] {
-            let scene = Scene::of(&request(options)).unwrap();
-            let restored = Scene::of(&request(&[("location", scene.description.as_ref().unwrap())])).unwrap();
-            assert_eq!((restored.params, restored.description), (scene.params, scene.description));
+            let scene = FractalScene::from_request(&image_request(options)).unwrap();
+            let restored =
+                FractalScene::from_request(&image_request(&[("location", scene.location_text.as_ref().unwrap())]))
+                    .unwrap();
+            assert_eq!((restored.params, restored.location_text), (scene.params, scene.location_text));
         }
     }
 
     #[test]
-    fn options_and_an_edited_zoom_override_a_description() {
-        let text = Scene::of(&request(&[("color-density", "2"), ("size", "64x64")])).unwrap().description.unwrap();
-        let params = parsed(&[("location", &text), ("color-density", "3"), ("size", "32x16")]);
+    fn options_and_edited_zoom_override_saved_parameters() {
+        let text = FractalScene::from_request(&image_request(&[("color-density", "2"), ("size", "64x64")]))
+            .unwrap()
+            .location_text
+            .unwrap();
+        let params = resolve_params(&[("location", &text), ("color-density", "3"), ("size", "32x16")]);
         assert_eq!((params.mapping.density, params.tiling.size, params.width), (3.0, Size::new(32, 16), 3.0));
-        assert_eq!(parsed(&[("palette", &text)]).mapping.density, 2.0);
-        assert_eq!(parsed(&[("location", &text), ("palette", "titan")]).mapping.density, 1.0);
-        assert_eq!(parsed(&[("location", &text.replace("Zoom: 1.33333E0", "Zoom: 8"))]).width, 0.5);
+        assert_eq!(resolve_params(&[("palette", &text)]).mapping.density, 2.0);
+        assert_eq!(resolve_params(&[("location", &text), ("palette", "titan")]).mapping.density, 1.0);
+        assert_eq!(resolve_params(&[("location", &text.replace("Zoom: 1.33333E0", "Zoom: 8"))]).width, 0.5);
     }
 
     #[test]
-    fn a_saved_place_has_its_limit_of_iterations() {
-        let limit = |iterations: &str, typed: &[(&str, &str)]| {
-            let file = format!("Re: -1\nIm: 0\nZoom: 1\n{iterations}\n");
-            let params = params(&request(&[&[("location", &file[..])], typed].concat()));
-            params.map(|params| params.iterations).map_err(|error| error.to_string())
+    fn location_file_sets_iteration_limit() {
+        let resolve_limit = |iterations_line: &str, cli_options: &[(&str, &str)]| {
+            let file = format!("Re: -1\nIm: 0\nZoom: 1\n{iterations_line}\n");
+            let params = try_resolve_params(&image_request(&[&[("location", &file[..])], cli_options].concat()));
+            params.map(|params| params.max_iterations).map_err(|error| error.to_string())
         };
-        assert_eq!(limit("Iterations: 77", &[]), Ok(77));
-        assert_eq!(limit("Iterations: 77", &[("iterations", "78")]), Ok(78));
-        assert_eq!(limit("", &[]), Ok(1000));
-        let refusal = "--location: the file's iteration limit 99999999999 is not between 1 and 4294967294";
-        assert_eq!(limit("Iterations: 99999999999", &[]), Err(refusal.to_owned()));
-        assert_eq!(limit("Iterations: 99999999999", &[("iterations", "78")]), Ok(78));
+        assert_eq!(resolve_limit("Iterations: 77", &[]), Ok(77));
+        assert_eq!(resolve_limit("Iterations: 77", &[("iterations", "78")]), Ok(78));
+        assert_eq!(resolve_limit("", &[]), Ok(1000));
+        let expected_error = "--location: the file's iteration limit 99999999999 is not between 1 and 4294967294";
+        assert_eq!(resolve_limit("Iterations: 99999999999", &[]), Err(expected_error.to_owned()));
+        assert_eq!(resolve_limit("Iterations: 99999999999", &[("iterations", "78")]), Ok(78));
     }
 
     #[test]
-    fn an_invalid_value_from_a_file_is_blamed_on_the_file() {
-        let (error, _) = refused("location", "Re: -1\nIm: 0\nZoom: 1e6000\n");
+    fn invalid_file_value_is_reported_under_location_option() {
+        let (error, _) = error_and_hint("location", "Re: -1\nIm: 0\nZoom: 1e6000\n");
         assert_eq!(error, "--location: invalid width in the file: 4e-6000 is below the minimum of 1e-5000");
     }
 
     #[test]
-    fn defaults_in_help_are_what_happens() {
+    fn documented_defaults_match_actual_defaults() {
         for option in OPTIONS {
             if let Some(default) = option.default {
-                assert_eq!(parsed(&[(option.name, default)]), parsed(&[]));
+                assert_eq!(resolve_params(&[(option.name, default)]), resolve_params(&[]));
             }
         }
     }

@@ -1,112 +1,124 @@
-//! Darkens points that are near the set. The continuous count rises ever faster towards the set, so its difference from neighbour to neighbour
-//! tells the distance, at any depth and without a derivative.
+//! Distance shading, which darkens samples near the set.
+//!
+//! The smooth iteration count rises more steeply toward the set. Its finite difference between adjacent samples
+//! therefore estimates the distance at any zoom depth, without computing a derivative.
 
 use super::grid::Rect;
-use super::params::Params;
-use super::tile::{COUNT_BYTES, HEADER_BYTES, Layout, RGB_BYTES};
+use super::params::ImageParams;
+use super::tile::{COUNT_BYTES, HEADER_BYTES, RGB_BYTES, TileLayout};
 use crate::ComputeError;
-use crate::picture::Size;
+use crate::raster::Size;
 
-/// Rise of the continuous count from pixel to pixel at which a point has half of its light: the set is half a pixel away then.
-const HALF: f64 = 3.0;
+/// Slope of the smooth count, per pixel, at which brightness is halved. This slope occurs about half a pixel from the
+/// set.
+const HALF_BRIGHTNESS_SLOPE: f64 = 3.0;
 
-/// Computes the points of a rectangle, and darkens those near the set. `paint` computes points into a result of their own, and their continuous
-/// counts, infinite inside the set.
+/// Renders the samples in `rect` into `result` with distance shading. Returns the sum of their iteration counts.
+///
+/// `paint` renders unshaded samples into a scratch buffer. It also stores their smooth counts, which are infinite
+/// inside the set.
 pub(super) fn shade(
-    params: &Params,
+    params: &ImageParams,
     rect: Rect,
-    layout: Layout,
+    layout: TileLayout,
     result: &mut [u8],
-    paint: impl FnOnce(Rect, Layout, &mut [u8], &mut [f64]) -> Result<u64, ComputeError>,
+    paint: impl FnOnce(Rect, TileLayout, &mut [u8], &mut [f64]) -> Result<u64, ComputeError>,
 ) -> Result<u64, ComputeError> {
-    let across = params.samples;
-    // Points of one pixel are compared with each other, since they are computed together.
-    let group = if across > 1 { Size::square(across) } else { params.points() };
-    let (left, width) = with_neighbours(rect.left, rect.width, group.width);
-    let (top, height) = with_neighbours(rect.top, rect.height, group.height);
-    let all = Rect { left, top, width, height };
-    let of_all = Layout { pixels: all.pixels(), has_counts: true };
-    let mut painted = vec![0; of_all.bytes() as usize];
-    let mut heights = vec![0.0; all.pixels() as usize];
-    paint(all, of_all, &mut painted, &mut heights)?;
-    let place = |column: u32, row: u32| u64::from(row - top) * u64::from(width) + u64::from(column - left);
-    let mut sum = 0;
+    let samples_per_axis = params.samples_per_axis;
+    // Differences are taken within a block of samples. With supersampling, a block is one pixel, because its samples
+    // are computed together. Otherwise it is the entire image.
+    let block = if samples_per_axis > 1 { Size::square(samples_per_axis) } else { params.sample_grid_size() };
+    let (left, width) = expand_to_neighbors(rect.left, rect.width, block.width);
+    let (top, height) = expand_to_neighbors(rect.top, rect.height, block.height);
+    let padded_rect = Rect { left, top, width, height };
+    let padded_layout = TileLayout { pixel_count: padded_rect.area(), has_counts: true };
+    let mut unshaded = vec![0; padded_layout.total_bytes() as usize];
+    let mut smooth_counts = vec![0.0; padded_rect.area() as usize];
+    paint(padded_rect, padded_layout, &mut unshaded, &mut smooth_counts)?;
+    let index_of = |column: u32, row: u32| u64::from(row - top) * u64::from(width) + u64::from(column - left);
+    let mut count_sum = 0;
     for row in rect.top..rect.top + rect.height {
         for column in rect.left..rect.left + rect.width {
-            let point = place(column, row);
-            let rise = |other: u64| heights[other as usize] - heights[point as usize];
-            let x = rise(place(neighbour(column, group.width), row));
-            let y = rise(place(column, neighbour(row, group.height)));
-            let light = HALF / (HALF + (x * x + y * y).sqrt() * f64::from(across));
+            let sample = index_of(column, row);
+            let difference_to = |other: u64| smooth_counts[other as usize] - smooth_counts[sample as usize];
+            let dx = difference_to(index_of(neighbor(column, block.width), row));
+            let dy = difference_to(index_of(column, neighbor(row, block.height)));
+            let brightness = HALF_BRIGHTNESS_SLOPE
+                / (HALF_BRIGHTNESS_SLOPE + (dx * dx + dy * dy).sqrt() * f64::from(samples_per_axis));
             let pixel = u64::from(row - rect.top) * u64::from(rect.width) + u64::from(column - rect.left);
-            let colour = &painted[of_all.rgb_at(point) as usize..][..RGB_BYTES as usize];
-            // Inside the set there is no light, and the colour is black.
-            let shaded = colour.iter().map(|&value| (f64::from(value) * light + 0.5) as u8);
-            result[layout.rgb_at(pixel) as usize..].iter_mut().zip(shaded).for_each(|(to, value)| *to = value);
-            let count = &painted[of_all.count_at(point) as usize..][..COUNT_BYTES as usize];
-            sum += u64::from(u32::from_le_bytes(count.try_into().expect("a count has that length")));
+            let color = &unshaded[padded_layout.rgb_offset(sample) as usize..][..RGB_BYTES as usize];
+            // Inside the set, the color is already black and stays black.
+            let shaded = color.iter().map(|&value| (f64::from(value) * brightness + 0.5) as u8);
+            result[layout.rgb_offset(pixel) as usize..]
+                .iter_mut()
+                .zip(shaded)
+                .for_each(|(channel, value)| *channel = value);
+            let count = &unshaded[padded_layout.count_offset(sample) as usize..][..COUNT_BYTES as usize];
+            count_sum += u64::from(u32::from_le_bytes(count.try_into().expect("a count is 4 bytes long")));
             if layout.has_counts {
-                result[layout.count_at(pixel) as usize..][..count.len()].copy_from_slice(count);
+                result[layout.count_offset(pixel) as usize..][..count.len()].copy_from_slice(count);
             }
         }
     }
-    Ok(sum)
+    Ok(count_sum)
 }
 
-/// Bytes that are needed beside a result for so many points.
-pub(super) fn bytes(points: u64) -> u64 {
-    HEADER_BYTES + points * (COUNT_BYTES + RGB_BYTES + size_of::<f64>() as u64)
+/// Returns the size of the scratch buffers for shading `sample_count` samples.
+pub(super) fn scratch_bytes(sample_count: u64) -> u64 {
+    HEADER_BYTES + sample_count * (COUNT_BYTES + RGB_BYTES + size_of::<f64>() as u64)
 }
 
-/// The neighbour that a point is compared with: the next one of its group, or the one before if there is none.
-fn neighbour(point: u32, group: u32) -> u32 {
-    match (point + 1) % group {
-        0 if group == 1 => point,
-        0 => point - 1,
-        _ => point + 1,
+/// Returns the coordinate that `sample` is compared with along one axis: the next one, or the previous one at the end
+/// of a block.
+fn neighbor(sample: u32, block_len: u32) -> u32 {
+    match (sample + 1) % block_len {
+        0 if block_len == 1 => sample,
+        0 => sample - 1,
+        _ => sample + 1,
     }
 }
 
-/// Start and length of a row of points, with those that they are compared with.
-fn with_neighbours(start: u32, length: u32, group: u32) -> (u32, u32) {
+/// Expands a range of samples along one axis to include their neighbors. Returns the new start and length.
+fn expand_to_neighbors(start: u32, length: u32, block_len: u32) -> (u32, u32) {
     let last = start + length - 1;
-    let first = start.min(neighbour(start, group));
-    let last = last.max(neighbour(last, group));
+    let first = start.min(neighbor(start, block_len));
+    let last = last.max(neighbor(last, block_len));
     (first, last - first + 1)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mandelbrot::params::tests::small;
-    use crate::mandelbrot::tiles::Tiling;
+    use crate::mandelbrot::params::tests::small_image;
+    use crate::mandelbrot::tiling::Tiling;
 
     #[test]
-    fn points_are_compared_within_their_group() {
-        assert_eq!([0, 1, 2, 3].map(|point| neighbour(point, 4)), [1, 2, 3, 2]);
-        assert_eq!([0, 1, 2, 3].map(|point| neighbour(point, 2)), [1, 0, 3, 2]);
-        assert_eq!(neighbour(0, 1), 0);
+    fn neighbors_stay_within_their_block() {
+        assert_eq!([0, 1, 2, 3].map(|sample| neighbor(sample, 4)), [1, 2, 3, 2]);
+        assert_eq!([0, 1, 2, 3].map(|sample| neighbor(sample, 2)), [1, 0, 3, 2]);
+        assert_eq!(neighbor(0, 1), 0);
         assert_eq!(
-            [with_neighbours(1, 2, 4), with_neighbours(3, 1, 4), with_neighbours(0, 4, 4)],
+            [expand_to_neighbors(1, 2, 4), expand_to_neighbors(3, 1, 4), expand_to_neighbors(0, 4, 4)],
             [(1, 3), (2, 2), (0, 4)]
         );
     }
 
     #[test]
-    fn what_rises_is_dark_and_what_is_level_keeps_its_colour() {
+    fn steep_slopes_darken_and_flat_areas_keep_color() {
         let rect = Rect { left: 0, top: 0, width: 4, height: 1 };
-        let layout = Layout { pixels: 4, has_counts: false };
-        let mut result = vec![0; layout.bytes() as usize];
-        let params = Params { tiling: Tiling::whole(rect.size()), ..small() };
-        let sum = shade(&params, rect, layout, &mut result, |all, of_all, painted, heights| {
-            assert_eq!(all, rect);
-            painted[of_all.rgb_at(0) as usize..].fill(200);
-            painted[of_all.count_at(2) as usize] = 7;
-            heights.copy_from_slice(&[3.0, 3.0, 6.0, f64::INFINITY]);
-            Ok(0)
-        });
-        assert_eq!(sum.unwrap(), 7);
-        let reds: Vec<u8> = (0..4).map(|pixel| result[layout.rgb_at(pixel) as usize]).collect();
-        assert_eq!(reds, [200, 100, 0, 0]);
+        let layout = TileLayout { pixel_count: 4, has_counts: false };
+        let mut result = vec![0; layout.total_bytes() as usize];
+        let params = ImageParams { tiling: Tiling::single_tile(rect.size()), ..small_image() };
+        let count_sum =
+            shade(&params, rect, layout, &mut result, |padded_rect, padded_layout, unshaded, smooth_counts| {
+                assert_eq!(padded_rect, rect);
+                unshaded[padded_layout.rgb_offset(0) as usize..].fill(200);
+                unshaded[padded_layout.count_offset(2) as usize] = 7;
+                smooth_counts.copy_from_slice(&[3.0, 3.0, 6.0, f64::INFINITY]);
+                Ok(0)
+            });
+        assert_eq!(count_sum.unwrap(), 7);
+        let red_values: Vec<u8> = (0..4).map(|pixel| result[layout.rgb_offset(pixel) as usize]).collect();
+        assert_eq!(red_values, [200, 100, 0, 0]);
     }
 }

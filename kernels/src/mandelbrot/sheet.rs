@@ -1,238 +1,277 @@
-//! A map: a large picture of which only those tiles are computed that somebody looks at, each as finely as is wanted. Hosts send
-//! [`Heights`], so that colours can change without computing anything again.
+//! The tiled map behind `titan explore`.
+//!
+//! A sheet is a large virtual image at one zoom level. Only its visible tiles are computed, each at the requested level
+//! of detail. Hosts return an [`IterationBuffer`] per tile, so changing the palette needs no recomputation.
 
 use std::collections::BTreeMap;
 
-use super::deep::{self, Deep, Part};
+use super::deep::{self, PerturbationReference, RenderRegion};
 use super::escape::{self, Simd};
-use super::grid::{Grid, Rect};
-use super::heights::Heights;
-use super::params::Params;
-use super::scene::{self, Scene};
-use super::tiles::Tiling;
+use super::grid::{Rect, SampleGrid};
+use super::iteration_buffer::IterationBuffer;
+use super::params::ImageParams;
+use super::scene::{self, FractalScene};
+use super::tiling::Tiling;
 use crate::decode::ParamsError;
-use crate::picture::Size;
-use crate::{Cancel, Compute, ComputeError, OptionError, Prepared, Request};
+use crate::raster::Size;
+use crate::{CancelFlag, Compute, ComputeError, OptionError, PlanRequest, SharedOnceCell};
 
-/// Pixels of a sheet, across and down: some screens, so that moving about needs no new one.
-pub const SIDE: u32 = 1 << 14;
+/// Width and height of a sheet. It spans several screens, so that panning rarely needs a new sheet.
+pub const SHEET_SIDE_PIXELS: u32 = 1 << 14;
 
-/// A way to cut a sheet into tiles, and the points that these have.
+/// A level of detail: the tile size and sample density at which a sheet is computed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Grain {
-    /// Pixels of a tile, across and down.
-    pub pixels: u32,
-    /// Points of a tile, across and down.
-    pub points: u32,
+pub struct DetailLevel {
+    /// Width and height of a tile in pixels.
+    pub tile_pixels: u32,
+    /// Width and height of a tile in samples.
+    pub tile_samples: u32,
 }
 
-/// A point for each 256 pixels, to see what there is.
-pub const GLANCE: Grain = Grain { pixels: 1024, points: 64 };
-/// A point for each 16 pixels.
-pub const ROUGH: Grain = Grain { pixels: 512, points: 128 };
-/// A point for each pixel, and then 4, 9 and 16.
-pub const SHARP: [Grain; 4] = [sharp(1), sharp(2), sharp(3), sharp(4)];
+/// One sample per 256 pixels, for a quick first preview.
+pub const PREVIEW_LEVEL: DetailLevel = DetailLevel { tile_pixels: 1024, tile_samples: 64 };
+/// One sample per 16 pixels.
+pub const COARSE_LEVEL: DetailLevel = DetailLevel { tile_pixels: 512, tile_samples: 128 };
+/// The levels with 1, 4, 9 and 16 samples per pixel.
+pub const FULL_RESOLUTION_LEVELS: [DetailLevel; 4] =
+    [full_resolution_level(1), full_resolution_level(2), full_resolution_level(3), full_resolution_level(4)];
 
-/// All that can be had.
-const GRAINS: [Grain; 6] = [GLANCE, ROUGH, SHARP[0], SHARP[1], SHARP[2], SHARP[3]];
-/// Points across a pixel where a tile is finest.
-const FINEST: u32 = 4;
-/// The first bytes of the encoding. Those of a picture's parameters follow.
+/// All supported levels, in the order of their task indices.
+const DETAIL_LEVELS: [DetailLevel; 6] = [
+    PREVIEW_LEVEL,
+    COARSE_LEVEL,
+    FULL_RESOLUTION_LEVELS[0],
+    FULL_RESOLUTION_LEVELS[1],
+    FULL_RESOLUTION_LEVELS[2],
+    FULL_RESOLUTION_LEVELS[3],
+];
+/// Supersampling factor of the finest level.
+const FINEST_SAMPLES_PER_AXIS: u32 = 4;
+/// Magic bytes that precede the encoded image parameters of a sheet.
 const MAGIC: [u8; 4] = *b"MBS1";
 
-const fn sharp(samples: u32) -> Grain {
-    Grain { pixels: 128, points: 128 * samples }
+const fn full_resolution_level(samples_per_axis: u32) -> DetailLevel {
+    DetailLevel { tile_pixels: 128, tile_samples: 128 * samples_per_axis }
 }
 
-impl Grain {
-    /// Points across a pixel; 1 if there is at most one for each.
-    pub fn samples(self) -> u32 {
-        (self.points / self.pixels).max(1)
+impl DetailLevel {
+    /// Returns the supersampling factor, which is 1 for levels with at most one sample per pixel.
+    pub fn samples_per_axis(self) -> u32 {
+        (self.tile_samples / self.tile_pixels).max(1)
     }
 
-    /// Tiles of a sheet, across and down.
-    fn tiles(self) -> u32 {
-        SIDE / self.pixels
+    /// Returns the width and height of a sheet in tiles.
+    fn tiles_per_axis(self) -> u32 {
+        SHEET_SIDE_PIXELS / self.tile_pixels
     }
 }
 
-/// The whole map at one scale.
+/// A square region of the explorer's map at one zoom level, whose tiles are computed on demand.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Sheet(Params);
+pub struct MapSheet(ImageParams);
 
-impl Sheet {
-    /// Makes the sheet around a picture of so many columns, whose centre and width are as for `titan run mandelbrot`.
+impl MapSheet {
+    /// Creates the sheet around a viewport that is `columns` pixels wide. `center` and `width` use the syntax of
+    /// `titan run mandelbrot`.
     ///
     /// # Errors
-    /// The option that is wrong, and why.
-    pub fn new(center: &str, width: &str, columns: u32, iterations: u32) -> Result<Self, OptionError> {
+    /// Returns an error if a value is invalid.
+    pub fn new(center: &str, width: &str, columns: u32, max_iterations: u32) -> Result<Self, OptionError> {
         let options = [
             ("center", center.to_owned()),
             ("width", width.to_owned()),
             ("size", format!("{columns}x1")),
-            ("samples", (FINEST * FINEST).to_string()),
-            ("iterations", iterations.to_string()),
+            ("samples", (FINEST_SAMPLES_PER_AXIS * FINEST_SAMPLES_PER_AXIS).to_string()),
+            ("iterations", max_iterations.to_string()),
             ("tiles", "1x1".to_owned()),
         ];
         let options: BTreeMap<_, _> = options.map(|(name, value)| (name.to_owned(), value)).into();
-        let picture = Scene::of(&Request { options, ..Request::default() })?.params;
-        let mut params = Params {
-            width: picture.width * (f64::from(SIDE) / f64::from(columns)),
-            tiling: Tiling::whole(Size::square(SIDE)),
-            ..picture
+        let viewport = FractalScene::from_request(&PlanRequest { options, ..PlanRequest::default() })?.params;
+        let mut params = ImageParams {
+            width: viewport.width * (f64::from(SHEET_SIDE_PIXELS) / f64::from(columns)),
+            tiling: Tiling::single_tile(Size::square(SHEET_SIDE_PIXELS)),
+            ..viewport
         };
-        if params.deep.is_none() && params.is_too_narrow() {
-            // It reaches further from 0 than the picture.
-            params.deep = scene::place(center, width, columns * FINEST)?;
+        if params.deep_location.is_none() && params.exceeds_f64_precision() {
+            // The sheet extends farther from the origin than the viewport, and f64 is coarser there.
+            params.deep_location = scene::parse_deep_location(center, width, columns * FINEST_SAMPLES_PER_AXIS)?;
         }
-        params.check()?;
+        params.validate()?;
         Ok(Self(params))
     }
 
-    /// Returns the parameters that hosts need to compute any part.
-    pub fn params(&self) -> Vec<u8> {
+    /// Encodes the parameters that hosts need to compute any tile.
+    pub fn encode(&self) -> Vec<u8> {
         [&MAGIC[..], &self.0.encode()].concat()
     }
 
-    /// True if the sheet is too narrow for 64-bit numbers.
+    /// Returns true if the sheet is rendered by perturbation.
     pub fn is_deep(&self) -> bool {
-        self.0.deep.is_some()
+        self.0.deep_location.is_some()
     }
 
-    /// Returns the number of the part that is this tile. None: it can't be had.
-    pub fn part(grain: Grain, column: u32, row: u32) -> Option<u32> {
-        let kind = GRAINS.iter().position(|known| *known == grain)?;
-        let before: u32 = GRAINS[..kind].iter().map(|grain| grain.tiles().pow(2)).sum();
-        (column.max(row) < grain.tiles()).then_some(before + row * grain.tiles() + column)
+    /// Returns the index of the task that computes a tile, or `None` if the level or the tile does not exist.
+    pub fn task_index(level: DetailLevel, column: u32, row: u32) -> Option<u32> {
+        let level_index = DETAIL_LEVELS.iter().position(|candidate| *candidate == level)?;
+        let first_task: u32 = DETAIL_LEVELS[..level_index].iter().map(|level| level.tiles_per_axis().pow(2)).sum();
+        (column.max(row) < level.tiles_per_axis()).then_some(first_task + row * level.tiles_per_axis() + column)
     }
 
-    /// Returns the tile that is a part. The error is the number of parts.
-    fn tile(mut part: u32) -> Result<(Grain, (u32, u32)), u32> {
-        for grain in GRAINS {
-            let tiles = grain.tiles();
-            if part < tiles.pow(2) {
-                return Ok((grain, (part % tiles, part / tiles)));
+    /// Returns the level, column and row of a task's tile. If `task` is out of range, the error is the number of tasks.
+    fn tile_for_task(mut task: u32) -> Result<(DetailLevel, (u32, u32)), u32> {
+        for level in DETAIL_LEVELS {
+            let tiles_per_axis = level.tiles_per_axis();
+            if task < tiles_per_axis.pow(2) {
+                return Ok((level, (task % tiles_per_axis, task / tiles_per_axis)));
             }
-            part -= tiles.pow(2);
+            task -= tiles_per_axis.pow(2);
         }
-        Err(GRAINS.iter().map(|grain| grain.tiles().pow(2)).sum())
+        Err(DETAIL_LEVELS.iter().map(|level| level.tiles_per_axis().pow(2)).sum())
     }
 }
 
-/// A sheet, loaded on a host.
+/// Computes the tiles of a sheet on a host.
 #[derive(Debug)]
-pub(super) struct Surface {
-    params: Params,
-    deep: Prepared<Deep>,
+pub(super) struct SheetRenderer {
+    params: ImageParams,
+    reference: SharedOnceCell<PerturbationReference>,
     simd: Simd,
 }
 
-impl Surface {
-    /// Reads what [`Sheet::params`] wrote. None: these are other parameters.
-    pub(super) fn load(bytes: &[u8]) -> Option<Result<Self, ParamsError>> {
-        let params = Params::decode(bytes.strip_prefix(&MAGIC)?).and_then(|params| {
-            let is_sheet = params.tiling == Tiling::whole(Size::square(SIDE)) && params.samples == FINEST;
-            if is_sheet { Ok(params) } else { Err(ParamsError::NotASheet) }
+impl SheetRenderer {
+    /// Decodes the output of [`MapSheet::encode`]. Returns `None` if the bytes do not start with a sheet's magic bytes.
+    pub(super) fn decode(bytes: &[u8]) -> Option<Result<Self, ParamsError>> {
+        let params = ImageParams::decode(bytes.strip_prefix(&MAGIC)?).and_then(|params| {
+            let is_sheet = params.tiling == Tiling::single_tile(Size::square(SHEET_SIDE_PIXELS))
+                && params.samples_per_axis == FINEST_SAMPLES_PER_AXIS;
+            if is_sheet { Ok(params) } else { Err(ParamsError::NotAnExploreView) }
         });
-        let surface = |params| Self { params, deep: Prepared::default(), simd: Simd::chosen() };
-        Some(params.map(surface))
+        let new_renderer = |params| Self { params, reference: SharedOnceCell::default(), simd: Simd::selected() };
+        Some(params.map(new_renderer))
     }
 }
 
-impl Compute for Surface {
-    fn compute(&self, task: u32, cancel: &Cancel) -> Result<Vec<u8>, ComputeError> {
-        let (grain, (column, row)) = Sheet::tile(task).map_err(|tasks| ComputeError::NoSuchTask { task, tasks })?;
-        let across = grain.points;
-        let limit = self.params.iterations;
-        let size = Size::square(across * grain.tiles());
-        let rect = Rect { left: column * across, top: row * across, width: across, height: across };
-        let mut heights = Heights::new(across, limit);
-        match &self.params.deep {
+impl Compute for SheetRenderer {
+    fn compute(&self, task: u32, cancel: &CancelFlag) -> Result<Vec<u8>, ComputeError> {
+        let (level, (column, row)) =
+            MapSheet::tile_for_task(task).map_err(|task_count| ComputeError::NoSuchTask { task, task_count })?;
+        let tile_samples = level.tile_samples;
+        let max_iterations = self.params.max_iterations;
+        let size = Size::square(tile_samples * level.tiles_per_axis());
+        let rect =
+            Rect { left: column * tile_samples, top: row * tile_samples, width: tile_samples, height: tile_samples };
+        let mut buffer = IterationBuffer::new(tile_samples, max_iterations);
+        match &self.params.deep_location {
             None => {
-                let grid = Grid::new(self.params.center, self.params.width, size);
-                escape::compute(self.simd, &grid, rect, limit, &mut heights, cancel)?;
+                let grid = SampleGrid::new(self.params.center, self.params.width, size);
+                escape::compute(self.simd, &grid, rect, max_iterations, &mut buffer, cancel)?;
             }
-            Some(place) => {
-                let make = || Ok(Deep::of(place, self.params.points(), self.params.orbit_length(limit), cancel)?);
-                let deep = self.deep.get(cancel, make)?;
-                let place = place.coarser(f64::from(FINEST * grain.pixels) / f64::from(across));
-                let part = Part { size, rotation: self.params.rotation(), rect, limit };
-                deep::compute(self.simd, &deep, &place, part, &mut heights, cancel)?;
+            Some(location) => {
+                let build_reference = || {
+                    Ok(PerturbationReference::compute(
+                        location,
+                        self.params.sample_grid_size(),
+                        self.params.orbit_length(max_iterations),
+                        cancel,
+                    )?)
+                };
+                let reference = self.reference.get_or_try_init(cancel, build_reference)?;
+                let location = location.with_scaled_spacing(
+                    f64::from(FINEST_SAMPLES_PER_AXIS * level.tile_pixels) / f64::from(tile_samples),
+                );
+                let part = RenderRegion { size, rotation: self.params.rotation(), rect, max_iterations };
+                deep::compute(self.simd, &reference, &location, part, &mut buffer, cancel)?;
             }
         }
-        Ok(heights.encode())
+        Ok(buffer.encode())
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::heights::Look;
+    use super::super::iteration_buffer::Colorizer;
     use super::*;
     use crate::Kernel;
     use crate::mandelbrot::Mandelbrot;
-    use crate::mandelbrot::options::PICTURE;
-    use crate::typed::request;
+    use crate::mandelbrot::options::IMAGE_OUTPUT;
+    use crate::option_parser::test_request;
 
-    /// Computes the tile above and left of the centre, and colours it.
-    fn tile(sheet: &Sheet, grain: Grain, look: &Look) -> Vec<u8> {
-        let part = Sheet::part(grain, 63, 63).unwrap();
-        let result = Mandelbrot.load(&sheet.params()).unwrap().compute(part, &Cancel::default()).unwrap();
-        let pixels = look.colour(&Heights::decode(&result, grain.points, sheet.0.iterations).unwrap(), grain.samples());
+    /// Matches the size of the still image in `render_image_tile`.
+    const VIEWPORT_COLUMNS: u32 = 256;
+
+    /// Renders the sheet's tile that lies just above and to the left of the center, as RGB.
+    fn render_sheet_tile(sheet: &MapSheet, level: DetailLevel, colorizer: &Colorizer) -> Vec<u8> {
+        let task = MapSheet::task_index(level, 63, 63).unwrap();
+        let result = Mandelbrot.load(&sheet.encode()).unwrap().compute(task, &CancelFlag::default()).unwrap();
+        let pixels = colorizer.colorize(
+            &IterationBuffer::decode(&result, level.tile_samples, sheet.0.max_iterations).unwrap(),
+            level.samples_per_axis(),
+        );
         pixels.as_chunks::<4>().0.iter().flat_map(|pixel| pixel[..3].to_vec()).collect()
     }
 
-    /// Computes the same pixels as a picture of its own: the four tiles around the centre.
-    fn picture(options: &[(&str, &str)]) -> Vec<u8> {
+    /// Renders the same region as `render_sheet_tile`, as the top left tile of a still image with 2x2 tiles.
+    fn render_image_tile(options: &[(&str, &str)]) -> Vec<u8> {
         let options = [options, &[("size", "256x256"), ("tiles", "2x2")]].concat();
-        let plan = Mandelbrot.plan(&request(&options, &[PICTURE]));
-        let tiles = Mandelbrot.load(&plan.unwrap().params()).unwrap();
-        tiles.compute(0, &Cancel::default()).unwrap()[8..].to_vec()
+        let plan = Mandelbrot.plan(&test_request(&options, &[IMAGE_OUTPUT]));
+        let renderer = Mandelbrot.load(&plan.unwrap().params()).unwrap();
+        renderer.compute(0, &CancelFlag::default()).unwrap()[8..].to_vec()
     }
 
-    fn look(palette: &str) -> Look {
-        Look::new(&request(&[("palette", palette)], &[])).unwrap()
+    fn colorizer_for(palette: &str) -> Colorizer {
+        Colorizer::new(&test_request(&[("palette", palette)], &[])).unwrap()
     }
 
     #[test]
-    fn a_tile_has_the_colours_of_the_picture_at_its_place() {
-        let places = [("-0.746,0.102", "0.004", "700"), ("-1.25066,0.02012", "1.7e-4", "1500")];
-        for (center, width, iterations) in places {
+    fn sheet_tile_matches_still_image() {
+        let locations = [("-0.746,0.102", "0.004", "700"), ("-1.25066,0.02012", "1.7e-4", "1500")];
+        for (center, width, iterations) in locations {
             for (palette, samples) in [("ultra", "1"), ("titan", "1"), ("fire", "4"), ("ink", "9")] {
-                let sheet = Sheet::new(center, width, 256, iterations.parse().unwrap()).unwrap();
-                let look = look(palette).for_counts(0, iterations.parse().unwrap());
-                let across = samples.parse::<usize>().unwrap().isqrt();
-                let drawn = tile(&sheet, SHARP[across - 1], &look);
+                let sheet = MapSheet::new(center, width, VIEWPORT_COLUMNS, iterations.parse().unwrap()).unwrap();
+                let colorizer = colorizer_for(palette).with_count_range(0, iterations.parse().unwrap());
+                let samples_per_axis = samples.parse::<usize>().unwrap().isqrt();
+                let actual = render_sheet_tile(&sheet, FULL_RESOLUTION_LEVELS[samples_per_axis - 1], &colorizer);
                 let options = [("center", center), ("width", width), ("iterations", iterations)];
-                let expected = picture(&[&options[..], &[("palette", palette), ("samples", samples)]].concat());
-                let far = drawn.iter().zip(&expected).filter(|(one, other)| one.abs_diff(**other) > 3).count();
-                assert!(far * 200 < drawn.len(), "{center} {palette} {samples}: {far} of {}", drawn.len());
+                let expected =
+                    render_image_tile(&[&options[..], &[("palette", palette), ("samples", samples)]].concat());
+                let mismatches = actual.iter().zip(&expected).filter(|(a, b)| a.abs_diff(**b) > 3).count();
+                assert!(
+                    mismatches * 200 < actual.len(),
+                    "{center} {palette} {samples}: {mismatches} of {}",
+                    actual.len()
+                );
             }
         }
     }
 
     #[test]
-    fn a_deep_tile_has_the_colours_of_the_picture_that_begin_at_the_same_count() {
+    fn deep_sheet_tile_matches_image_with_same_palette_start() {
         let view = crate::mandelbrot::views::find("amulet").unwrap();
-        let sheet = Sheet::new(view.center, view.width, 256, view.iterations).unwrap();
+        let sheet = MapSheet::new(view.center, view.width, VIEWPORT_COLUMNS, view.max_iterations).unwrap();
         assert!(sheet.is_deep());
-        let look = look("ultra").for_counts(2000, view.iterations);
-        let drawn = tile(&sheet, SHARP[0], &look);
-        let expected = picture(&[("view", "amulet"), ("from-count", "2000")]);
-        let far = drawn.iter().zip(&expected).filter(|(one, other)| one.abs_diff(**other) > 3).count();
-        assert!(far * 100 < drawn.len(), "{far} of {}", drawn.len());
+        let colorizer = colorizer_for("ultra").with_count_range(2000, view.max_iterations);
+        let actual = render_sheet_tile(&sheet, FULL_RESOLUTION_LEVELS[0], &colorizer);
+        let expected = render_image_tile(&[("view", "amulet"), ("from-count", "2000")]);
+        let mismatches = actual.iter().zip(&expected).filter(|(a, b)| a.abs_diff(**b) > 3).count();
+        assert!(mismatches * 100 < actual.len(), "{mismatches} of {}", actual.len());
     }
 
     #[test]
-    fn parts_that_cannot_be_had_are_refused() {
-        assert_eq!(Sheet::part(GLANCE, 16, 0), None);
-        assert_eq!(Sheet::part(Grain { pixels: 128, points: 77 }, 0, 0), None);
-        let all = GRAINS.map(|grain| (grain, (grain.tiles() - 1, 0)));
-        assert!(all.iter().all(|&tile @ (grain, (x, y))| Sheet::tile(Sheet::part(grain, x, y).unwrap()) == Ok(tile)));
-        let sheet = Sheet::new("0,0", "3", 800, 100).unwrap();
-        let surface = Mandelbrot.load(&sheet.params()).unwrap();
-        let none = surface.compute(u32::MAX, &Cancel::default()).unwrap_err();
-        assert!(matches!(none, ComputeError::NoSuchTask { .. }), "{none}");
-        assert!(Sheet::new("0,0", "1e-9999", 800, 100).is_err() && Sheet::new("0", "1", 800, 100).is_err());
-        assert!(Mandelbrot.load(&sheet.params()[..40]).is_err());
+    fn rejects_invalid_tiles_and_sheets() {
+        assert_eq!(MapSheet::task_index(PREVIEW_LEVEL, 16, 0), None);
+        assert_eq!(MapSheet::task_index(DetailLevel { tile_pixels: 128, tile_samples: 77 }, 0, 0), None);
+        let top_right_tiles = DETAIL_LEVELS.map(|level| (level, (level.tiles_per_axis() - 1, 0)));
+        assert!(
+            top_right_tiles
+                .iter()
+                .all(|&tile @ (level, (x, y))| MapSheet::tile_for_task(MapSheet::task_index(level, x, y).unwrap())
+                    == Ok(tile))
+        );
+        let sheet = MapSheet::new("0,0", "3", 800, 100).unwrap();
+        let renderer = Mandelbrot.load(&sheet.encode()).unwrap();
+        let error = renderer.compute(u32::MAX, &CancelFlag::default()).unwrap_err();
+        assert!(matches!(error, ComputeError::NoSuchTask { .. }), "{error}");
+        assert!(MapSheet::new("0,0", "1e-9999", 800, 100).is_err() && MapSheet::new("0", "1", 800, 100).is_err());
+        assert!(Mandelbrot.load(&sheet.encode()[..40]).is_err());
     }
 }

@@ -1,98 +1,99 @@
-//! Joins tiles, which come in any order, to a picture and its counts, which are written from the top.
+//! Assembles tiles, which arrive in any order, into the image and the counts file, which are written from top to
+//! bottom.
 //!
-//! A band of rows is written when all tiles that it touches are known to be there or missing. Bands are read from the
-//! results only then, so that memory holds one group of bands, however late the first tile comes. If tiles have whole bands, hosts have
-//! compressed them already.
+//! A band of rows is written once every tile that overlaps it is completed or reported missing. Only then is the band
+//! read from the stored results, so memory use is limited to one group of bands even if the first tile arrives last.
+//! Band-aligned tiles arrive already compressed by the hosts.
 
 use std::collections::BTreeSet;
 use std::io::{self, BufWriter, Write};
 use std::ops::Range;
 
-use super::options::{COUNTS, PICTURE, SAVE_LOCATION, TILES_DIR};
-use super::params::Params;
-use super::tile::{HEADER_BYTES, Layout, RGB_BYTES};
+use super::options::{COUNTS_OUTPUT, IMAGE_OUTPUT, LOCATION_OUTPUT, TILES_DIR_OUTPUT};
+use super::params::ImageParams;
+use super::tile::{HEADER_BYTES, RGB_BYTES, TileLayout};
 use super::{bands, preview, tile_files};
-use crate::picture::Size;
-use crate::picture::npy::{self, Element};
-use crate::picture::png::{self, PngWriter};
-use crate::task_state::TaskState;
-use crate::{Outputs, Piece, Results, Sink, SinkReport};
+use crate::raster::Size;
+use crate::raster::npy::{self, ElementType};
+use crate::raster::png::{self, PngWriter};
+use crate::result_state::TaskResultState;
+use crate::{OutputFactory, PreviewPatch, ResultReader, ResultSink, SinkReport};
 
-/// Most bytes that a group of bands takes, unless a single band takes more. They hold the pixels, the memory that these
-/// were read into, and the compressed pixels.
-const GROUP_BYTES: u64 = 64 << 20;
+/// Memory budget for a group of bands, which are compressed in parallel. It covers the pixels, the read buffers and the
+/// compressed data. A group always has at least one band, even if that exceeds the budget.
+const MAX_GROUP_BYTES: u64 = 64 << 20;
 
-/// Number of times that a band's pixels are in memory.
-const COPIES: u64 = 2;
+/// Number of copies of a band's pixels that are in memory at once.
+const COPIES_PER_BAND: u64 = 2;
 
-/// Bands for each thread in a group, so that a slow one doesn't keep the others waiting.
+/// A group has several bands per thread, so that one slow band does not leave the other threads idle.
 const BANDS_PER_THREAD: u64 = 2;
 
-/// The width of the stripes of a missing tile's pattern, in pixels.
-const STRIPE: u32 = 16;
+/// Width of the diagonal stripes that mark a missing tile.
+const STRIPE_WIDTH_PIXELS: u32 = 16;
 
-/// The colours of the stripes.
-const STRIPES: [[u8; 3]; 2] = [[255, 0, 255], [40, 40, 40]];
+const STRIPE_COLORS: [[u8; 3]; 2] = [[255, 0, 255], [40, 40, 40]];
 
-/// The count of every pixel of a missing tile.
+/// The iteration count that is written for every pixel of a missing tile.
 const MISSING_COUNT: [u8; 4] = u32::MAX.to_le_bytes();
 
-type File = BufWriter<Box<dyn Write + Send>>;
+type BufferedOutput = BufWriter<Box<dyn Write + Send>>;
 
-/// Sink that writes a picture.
-pub(super) struct PictureSink {
-    params: Params,
-    outputs: Box<dyn Outputs>,
-    has_tile_files: bool,
-    picture: Option<PngWriter<File>>,
-    counts: Option<File>,
-    tiles: Vec<TaskState>,
+/// Writes the outputs of a still image.
+pub(super) struct ImageSink {
+    params: ImageParams,
+    outputs: Box<dyn OutputFactory>,
+    writes_tile_files: bool,
+    png_writer: Option<PngWriter<BufferedOutput>>,
+    counts_writer: Option<BufferedOutput>,
+    tile_states: Vec<TaskResultState>,
     /// The first row that is not yet written.
     next_row: u32,
-    /// Buffers for the bands of a group. They are used again, so that memory needn't be allocated and cleared again.
-    bands: Vec<Vec<u8>>,
-    pixels: u64,
-    iterations: u64,
+    /// Buffers for the bands of a group, reused to avoid allocating and zeroing them for every group.
+    band_buffers: Vec<Vec<u8>>,
+    total_pixels: u64,
+    total_iterations: u64,
 }
 
-impl PictureSink {
+impl ImageSink {
     pub(super) fn new(
-        params: Params,
-        description: Option<&str>,
-        wanted: &BTreeSet<String>,
-        mut outputs: Box<dyn Outputs>,
+        params: ImageParams,
+        location_text: Option<&str>,
+        requested_outputs: &BTreeSet<String>,
+        mut outputs: Box<dyn OutputFactory>,
     ) -> io::Result<Self> {
         let size = params.tiling.size;
-        let mut open = |name: &str| -> io::Result<Option<File>> {
-            wanted.contains(name).then(|| outputs.create(name, None).map(BufWriter::new)).transpose()
+        let mut open = |name: &str| -> io::Result<Option<BufferedOutput>> {
+            requested_outputs.contains(name).then(|| outputs.create(name, None).map(BufWriter::new)).transpose()
         };
-        let picture = open(PICTURE)?.map(|file| PngWriter::with_comment(file, size, description)).transpose()?;
-        if let Some(mut file) = open(SAVE_LOCATION)? {
-            file.write_all(description.unwrap_or_default().as_bytes())?;
+        let png_writer =
+            open(IMAGE_OUTPUT)?.map(|file| PngWriter::with_comment(file, size, location_text)).transpose()?;
+        if let Some(mut file) = open(LOCATION_OUTPUT)? {
+            file.write_all(location_text.unwrap_or_default().as_bytes())?;
             file.flush()?;
         }
-        let mut counts = open(COUNTS)?;
-        if let Some(counts) = &mut counts {
-            npy::write_header(counts, Element::U32, size)?;
+        let mut counts_writer = open(COUNTS_OUTPUT)?;
+        if let Some(counts_writer) = &mut counts_writer {
+            npy::write_header(counts_writer, ElementType::U32, size)?;
         }
         Ok(Self {
             outputs,
-            has_tile_files: wanted.contains(TILES_DIR),
-            picture,
-            counts,
-            tiles: vec![TaskState::Awaited; params.tiling.count() as usize],
+            writes_tile_files: requested_outputs.contains(TILES_DIR_OUTPUT),
+            png_writer,
+            counts_writer,
+            tile_states: vec![TaskResultState::Pending; params.tiling.tile_count() as usize],
             next_row: 0,
-            bands: Vec::new(),
-            pixels: 0,
-            iterations: 0,
+            band_buffers: Vec::new(),
+            total_pixels: 0,
+            total_iterations: 0,
             params,
         })
     }
 
     /// Writes the bands that have become complete, a group at a time.
-    fn write_complete_bands(&mut self, results: &dyn Results) -> io::Result<()> {
+    fn write_complete_bands(&mut self, results: &dyn ResultReader) -> io::Result<()> {
         loop {
-            let group = self.complete_bands();
+            let group = self.next_complete_group();
             if group.is_empty() {
                 return Ok(());
             }
@@ -100,13 +101,13 @@ impl PictureSink {
         }
     }
 
-    /// The rows of the next bands that are complete, at most a group.
-    fn complete_bands(&self) -> Vec<Range<u32>> {
+    /// Returns the row ranges of the next bands that are ready to write, up to the size of one group.
+    fn next_complete_group(&self) -> Vec<Range<u32>> {
         let size @ Size { height, .. } = self.params.tiling.size;
         let band_rows = png::band_rows(size);
         let mut bands = Vec::new();
         let mut start = self.next_row;
-        while start < height && bands.len() < group_bands(size) {
+        while start < height && bands.len() < bands_per_group(size) {
             let rows = start..height.min(start + band_rows);
             if !self.is_complete(rows.clone()) {
                 break;
@@ -118,145 +119,158 @@ impl PictureSink {
     }
 
     fn is_complete(&self, rows: Range<u32>) -> bool {
-        let mut tile_rows = self.params.tiling.rows_touching(rows);
-        tile_rows
-            .all(|row| self.params.tiling.tiles_of_row(row).all(|tile| self.tiles[tile as usize] != TaskState::Awaited))
+        let mut tile_rows = self.params.tiling.tile_rows_overlapping(rows);
+        tile_rows.all(|row| {
+            self.params.tiling.tiles_in_row(row).all(|tile| self.tile_states[tile as usize] != TaskResultState::Pending)
+        })
     }
 
-    fn write_group(&mut self, group: &[Range<u32>], results: &dyn Results) -> io::Result<()> {
-        if self.picture.is_some() {
-            self.write_to_picture(group, results)?;
+    fn write_group(&mut self, group: &[Range<u32>], results: &dyn ResultReader) -> io::Result<()> {
+        if self.png_writer.is_some() {
+            self.write_image_bands(group, results)?;
         }
-        let reader = BandReader { params: &self.params, tiles: &self.tiles, results };
+        let reader = BandReader { params: &self.params, tile_states: &self.tile_states, results };
         let mut band = Vec::new();
         for rows in group {
-            let Some(counts) = &mut self.counts else { break };
-            reader.counts(rows.clone(), &mut band)?;
-            counts.write_all(&band)?;
+            let Some(counts_writer) = &mut self.counts_writer else { break };
+            reader.read_counts(rows.clone(), &mut band)?;
+            counts_writer.write_all(&band)?;
         }
         self.next_row = group.last().map_or(self.next_row, |rows| rows.end);
         Ok(())
     }
 
-    fn write_to_picture(&mut self, group: &[Range<u32>], results: &dyn Results) -> io::Result<()> {
-        if self.params.tiling.has_bands {
-            return self.join_to_picture(group, results);
+    fn write_image_bands(&mut self, group: &[Range<u32>], results: &dyn ResultReader) -> io::Result<()> {
+        if self.params.tiling.is_band_aligned {
+            return self.write_precompressed_bands(group, results);
         }
-        let reader = BandReader { params: &self.params, tiles: &self.tiles, results };
-        self.bands.resize_with(group.len().max(self.bands.len()), Vec::new);
-        group.iter().zip(&mut self.bands).try_for_each(|(rows, band)| reader.rgb(rows.clone(), band))?;
-        let bands: Vec<&[u8]> = self.bands[..group.len()].iter().map(Vec::as_slice).collect();
-        self.picture.iter_mut().try_for_each(|picture| picture.write_bands(&bands))
+        let reader = BandReader { params: &self.params, tile_states: &self.tile_states, results };
+        self.band_buffers.resize_with(group.len().max(self.band_buffers.len()), Vec::new);
+        group.iter().zip(&mut self.band_buffers).try_for_each(|(rows, band)| reader.read_rgb(rows.clone(), band))?;
+        let bands: Vec<&[u8]> = self.band_buffers[..group.len()].iter().map(Vec::as_slice).collect();
+        self.png_writer.iter_mut().try_for_each(|png_writer| png_writer.write_bands(&bands))
     }
 
-    /// Writes bands that hosts have compressed, and those of missing tiles.
-    fn join_to_picture(&mut self, group: &[Range<u32>], results: &dyn Results) -> io::Result<()> {
-        let Some(picture) = &mut self.picture else { return Ok(()) };
-        let reader = BandReader { params: &self.params, tiles: &self.tiles, results };
+    /// Copies the bands that hosts have compressed to the image. Missing tiles are filled with stripes.
+    fn write_precompressed_bands(&mut self, group: &[Range<u32>], results: &dyn ResultReader) -> io::Result<()> {
+        let Some(png_writer) = &mut self.png_writer else { return Ok(()) };
+        let reader = BandReader { params: &self.params, tile_states: &self.tile_states, results };
         let mut stripes = Vec::new();
         for rows in group {
-            let tile = self.params.tiling.rows_touching(rows.clone()).start;
-            if self.tiles[tile as usize] == TaskState::Missing {
-                reader.rgb(rows.clone(), &mut stripes)?;
-                picture.write_bands(&[&stripes])?;
+            let tile = self.params.tiling.tile_rows_overlapping(rows.clone()).start;
+            if self.tile_states[tile as usize] == TaskResultState::Missing {
+                reader.read_rgb(rows.clone(), &mut stripes)?;
+                png_writer.write_bands(&[&stripes])?;
             } else if self.params.tiling.rect(tile).top == rows.start {
-                bands::write(&self.params, tile, None, results, picture)?;
+                bands::copy_to_png(&self.params, tile, None, results, png_writer)?;
             }
         }
         Ok(())
     }
 }
 
-impl Sink for PictureSink {
-    fn completed(&mut self, task: u32, results: &dyn Results) -> io::Result<()> {
+impl ResultSink for ImageSink {
+    fn on_completed(&mut self, task: u32, results: &dyn ResultReader) -> io::Result<()> {
         let mut header = [0; HEADER_BYTES as usize];
         results.read_at(task, 0, &mut header)?;
-        self.iterations = self.iterations.saturating_add(u64::from_le_bytes(header));
-        self.pixels += self.params.layout(task).pixels;
-        if self.has_tile_files {
+        self.total_iterations = self.total_iterations.saturating_add(u64::from_le_bytes(header));
+        self.total_pixels += self.params.tile_layout(task).pixel_count;
+        if self.writes_tile_files {
             tile_files::write(&self.params, task, results, self.outputs.as_mut())?;
         }
-        self.tiles[task as usize] = TaskState::Completed;
+        self.tile_states[task as usize] = TaskResultState::Completed;
         self.write_complete_bands(results)
     }
 
-    fn missing(&mut self, task: u32, results: &dyn Results) -> io::Result<()> {
-        self.tiles[task as usize] = TaskState::Missing;
+    fn on_missing(&mut self, task: u32, results: &dyn ResultReader) -> io::Result<()> {
+        self.tile_states[task as usize] = TaskResultState::Missing;
         self.write_complete_bands(results)
     }
 
-    fn preview(&self, task: u32, results: &dyn Results, most: (u32, u32)) -> io::Result<Option<Piece>> {
-        preview::piece(&self.params, task, results, Size::new(most.0, most.1))
+    fn preview(&self, task: u32, results: &dyn ResultReader, max_size: (u32, u32)) -> io::Result<Option<PreviewPatch>> {
+        preview::downscale_tile(&self.params, task, results, Size::new(max_size.0, max_size.1))
     }
 
     fn finish(self: Box<Self>) -> io::Result<SinkReport> {
-        debug_assert_eq!(self.next_row, self.params.tiling.size.height, "every task was announced");
-        if let Some(picture) = self.picture {
-            picture.finish()?;
+        debug_assert_eq!(
+            self.next_row, self.params.tiling.size.height,
+            "every task must be reported as completed or missing"
+        );
+        if let Some(png_writer) = self.png_writer {
+            png_writer.finish()?;
         }
-        if let Some(mut counts) = self.counts {
-            counts.flush()?;
+        if let Some(mut counts_writer) = self.counts_writer {
+            counts_writer.flush()?;
         }
-        Ok(SinkReport { totals: vec![("pixels", self.pixels), ("iterations", self.iterations)] })
+        Ok(SinkReport { totals: vec![("pixels", self.total_pixels), ("iterations", self.total_iterations)] })
     }
 }
 
-/// Returns the number of bands that are compressed side by side.
-fn group_bands(size: Size) -> usize {
+/// Returns the number of bands that are compressed in parallel.
+fn bands_per_group(size: Size) -> usize {
     let band_bytes = u64::from(size.width) * RGB_BYTES * u64::from(png::band_rows(size));
-    let by_threads = BANDS_PER_THREAD * rayon::current_num_threads() as u64;
-    by_threads.min(GROUP_BYTES / (COPIES * band_bytes)).max(1) as usize
+    let bands_for_all_threads = BANDS_PER_THREAD * rayon::current_num_threads() as u64;
+    bands_for_all_threads.min(MAX_GROUP_BYTES / (COPIES_PER_BAND * band_bytes)).max(1) as usize
 }
 
-/// Reads whole rows of the picture from the results of the tiles that they touch.
+/// Assembles full-width rows of the image from the results of the tiles that overlap them.
 struct BandReader<'a> {
-    params: &'a Params,
-    tiles: &'a [TaskState],
-    results: &'a dyn Results,
+    params: &'a ImageParams,
+    tile_states: &'a [TaskResultState],
+    results: &'a dyn ResultReader,
 }
 
 impl BandReader<'_> {
-    /// Fills `band` with the colours of these rows.
-    fn rgb(&self, rows: Range<u32>, band: &mut Vec<u8>) -> io::Result<()> {
-        self.read(rows, band, Layout::rgb_at, |x, y| STRIPES[((x + y) / STRIPE % 2) as usize])
+    /// Fills `band` with the RGB data of `rows`.
+    fn read_rgb(&self, rows: Range<u32>, band: &mut Vec<u8>) -> io::Result<()> {
+        self.read(rows, band, TileLayout::rgb_offset, |x, y| {
+            STRIPE_COLORS[((x + y) / STRIPE_WIDTH_PIXELS % 2) as usize]
+        })
     }
 
-    /// Fills `band` with the counts of these rows.
-    fn counts(&self, rows: Range<u32>, band: &mut Vec<u8>) -> io::Result<()> {
-        self.read(rows, band, Layout::count_at, |_, _| MISSING_COUNT)
+    /// Fills `band` with the iteration counts of `rows`.
+    fn read_counts(&self, rows: Range<u32>, band: &mut Vec<u8>) -> io::Result<()> {
+        self.read(rows, band, TileLayout::count_offset, |_, _| MISSING_COUNT)
     }
 
-    /// Fills `band` with the values of all pixels in these rows, of `BYTES` each. `at` returns the place of a pixel's value
-    /// in a tile's result, and `missing` the value of the pixel (x, y) in a missing tile.
+    /// Fills `band` with one value of `BYTES` bytes for each pixel in `rows`.
+    ///
+    /// `offset_of` returns the offset of a pixel's value in a tile's result. `placeholder` returns the value for pixel
+    /// (x, y) of a missing tile.
     fn read<const BYTES: usize>(
         &self,
         rows: Range<u32>,
         band: &mut Vec<u8>,
-        at: impl Fn(&Layout, u64) -> u64,
-        missing: impl Fn(u32, u32) -> [u8; BYTES],
+        offset_of: impl Fn(&TileLayout, u64) -> u64,
+        placeholder: impl Fn(u32, u32) -> [u8; BYTES],
     ) -> io::Result<()> {
         let tiling = &self.params.tiling;
         let row_bytes = tiling.size.width as usize * BYTES;
-        // Tiles cover the whole band, so that none of its old bytes stay.
+        // The buffer needs no clearing, because the tiles overwrite all of it.
         band.resize(row_bytes * rows.len(), 0);
-        let mut part = Vec::new();
-        for tile in tiling.rows_touching(rows.clone()).flat_map(|row| tiling.tiles_of_row(row)) {
+        let mut tile_data = Vec::new();
+        for tile in tiling.tile_rows_overlapping(rows.clone()).flat_map(|row| tiling.tiles_in_row(row)) {
             let rect = tiling.rect(tile);
             let top = rect.top.max(rows.start);
-            let end = (rect.top + rect.height).min(rows.end);
-            let part_bytes = rect.width as usize * BYTES;
-            part.resize(part_bytes * (end - top) as usize, 0);
-            if self.tiles[tile as usize] == TaskState::Completed {
-                let first = u64::from(top - rect.top) * u64::from(rect.width);
-                self.results.read_at(tile, at(&self.params.layout(tile), first), &mut part)?;
+            let bottom = (rect.top + rect.height).min(rows.end);
+            let tile_row_bytes = rect.width as usize * BYTES;
+            tile_data.resize(tile_row_bytes * (bottom - top) as usize, 0);
+            if self.tile_states[tile as usize] == TaskResultState::Completed {
+                let first_pixel = u64::from(top - rect.top) * u64::from(rect.width);
+                self.results.read_at(tile, offset_of(&self.params.tile_layout(tile), first_pixel), &mut tile_data)?;
             } else {
-                let pixels = (top..end).flat_map(|y| (rect.left..rect.left + rect.width).map(move |x| (x, y)));
-                part.as_chunks_mut().0.iter_mut().zip(pixels).for_each(|(value, (x, y))| *value = missing(x, y));
+                let pixels = (top..bottom).flat_map(|y| (rect.left..rect.left + rect.width).map(move |x| (x, y)));
+                tile_data
+                    .as_chunks_mut()
+                    .0
+                    .iter_mut()
+                    .zip(pixels)
+                    .for_each(|(value, (x, y))| *value = placeholder(x, y));
             }
-            let left = rect.left as usize * BYTES;
-            let into = band.chunks_exact_mut(row_bytes).skip((top - rows.start) as usize);
-            for (row, part) in into.zip(part.chunks_exact(part_bytes)) {
-                row[left..left + part_bytes].copy_from_slice(part);
+            let left_offset = rect.left as usize * BYTES;
+            let band_rows = band.chunks_exact_mut(row_bytes).skip((top - rows.start) as usize);
+            for (band_row, tile_row) in band_rows.zip(tile_data.chunks_exact(tile_row_bytes)) {
+                band_row[left_offset..left_offset + tile_row_bytes].copy_from_slice(tile_row);
             }
         }
         Ok(())

@@ -1,136 +1,161 @@
-//! One tile's result: a host computes it, and the sink reads it.
+//! The binary layout of a tile's result, and the painter that fills it.
 //!
-//! The bytes are a header (the sum of the tile's counts, u64, little-endian), then, if counts are wanted, each pixel's
-//! count (u32, little-endian), then each pixel's red, green and blue; pixels row by row from the top.
+//! A result has three sections. Numbers are little-endian, and pixels are in row-major order.
+//!
+//! 1. A header: the sum of the tile's iteration counts (u64).
+//! 2. Each pixel's iteration count (u32), if counts were requested.
+//! 3. Each pixel's red, green and blue.
 
 use std::ops::Range;
 
-use super::escape::{Batch, Paint};
-use super::palettes::{MOST_POINTS, Palette, continuous_count};
+use super::escape::{Painter, PixelBatch};
+use super::palettes::{MAX_BATCH_LEN, Palette, smooth_count};
 
-/// Length of the header.
+/// Size of a result's header.
 pub(super) const HEADER_BYTES: u64 = 8;
 
-/// Bytes of a pixel's count.
+/// Size of a pixel's iteration count.
 pub(super) const COUNT_BYTES: u64 = 4;
 
-/// Bytes of a pixel's colour.
+/// Size of a pixel's color.
 pub(crate) const RGB_BYTES: u64 = 3;
 
-/// Places of the parts in a tile's result.
+/// The byte offsets of the sections in a tile's result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Layout {
-    pub(super) pixels: u64,
+pub(super) struct TileLayout {
+    pub(super) pixel_count: u64,
     pub(super) has_counts: bool,
 }
 
-impl Layout {
-    /// Place of a pixel's count, if counts are there.
-    pub(super) fn count_at(&self, pixel: u64) -> u64 {
+impl TileLayout {
+    /// Returns the offset of a pixel's iteration count. Valid only if `has_counts` is set.
+    pub(super) fn count_offset(&self, pixel: u64) -> u64 {
         HEADER_BYTES + pixel * COUNT_BYTES
     }
 
-    /// Place of a pixel's colour.
-    pub(super) fn rgb_at(&self, pixel: u64) -> u64 {
-        let counts = if self.has_counts { self.pixels * COUNT_BYTES } else { 0 };
-        HEADER_BYTES + counts + pixel * RGB_BYTES
+    /// Returns the offset of a pixel's color.
+    pub(super) fn rgb_offset(&self, pixel: u64) -> u64 {
+        let counts_bytes = if self.has_counts { self.pixel_count * COUNT_BYTES } else { 0 };
+        HEADER_BYTES + counts_bytes + pixel * RGB_BYTES
     }
 
-    /// Length of the whole result.
-    pub(super) fn bytes(&self) -> u64 {
-        self.rgb_at(self.pixels)
+    /// Returns the size of the result.
+    pub(super) fn total_bytes(&self) -> u64 {
+        self.rgb_offset(self.pixel_count)
     }
 }
 
-/// Paints points into a tile's result.
+/// Converts iteration results to colors and writes them to a tile's result.
 pub(super) struct TilePainter<'a> {
     palette: &'a Palette,
-    limit: u32,
-    /// Count at which colours begin.
-    floor: f64,
-    sum: u64,
+    max_iterations: u32,
+    /// Iteration count at which the palette starts.
+    palette_start: f64,
+    count_sum: u64,
     counts: &'a mut [[u8; COUNT_BYTES as usize]],
     rgb: &'a mut [[u8; RGB_BYTES as usize]],
-    /// Continuous counts, if they are wanted.
-    heights: &'a mut [f64],
+    /// Smooth iteration counts for distance shading, or empty if they are not needed.
+    smooth_counts: &'a mut [f64],
 }
 
 impl<'a> TilePainter<'a> {
-    /// A painter into `result`, which has the layout's length and is all zeros. The palette starts at the first count of `colored`, and its end
-    /// is the iteration limit. If there are `heights`, they get each point's continuous count, infinite inside the set.
+    /// Creates a painter that writes to `result`, which must be zeroed and have the size of `layout`.
+    ///
+    /// `count_range` extends from the start of the palette to the iteration limit. Unless `smooth_counts` is empty, it
+    /// receives each sample's smooth count, which is infinite inside the set.
     pub(super) fn new(
         palette: &'a Palette,
-        colored: Range<u32>,
-        layout: Layout,
+        count_range: Range<u32>,
+        layout: TileLayout,
         result: &'a mut [u8],
-        heights: &'a mut [f64],
+        smooth_counts: &'a mut [f64],
     ) -> Self {
-        let Range { start: floor, end: limit } = colored;
-        let (front, rgb) = result.split_at_mut(layout.rgb_at(0) as usize);
-        let (counts, _) = front[HEADER_BYTES as usize..].as_chunks_mut();
-        Self { palette, limit, floor: f64::from(floor), sum: 0, counts, rgb: rgb.as_chunks_mut().0, heights }
-    }
-
-    /// The sum of all counts, when everything is painted.
-    pub(super) fn sum(&self) -> u64 {
-        self.sum
-    }
-
-    fn measure(&mut self, Batch { index, count, steps, magnitude }: Batch<'_>) {
-        for (((&index, &count), &steps), &magnitude) in index.iter().zip(count).zip(steps).zip(magnitude) {
-            let height = if count < self.limit { continuous_count(steps, magnitude) } else { f64::INFINITY };
-            self.heights[index as usize] = height;
+        let Range { start: palette_start, end: max_iterations } = count_range;
+        let (header_and_counts, rgb) = result.split_at_mut(layout.rgb_offset(0) as usize);
+        let (counts, _) = header_and_counts[HEADER_BYTES as usize..].as_chunks_mut();
+        Self {
+            palette,
+            max_iterations,
+            palette_start: f64::from(palette_start),
+            count_sum: 0,
+            counts,
+            rgb: rgb.as_chunks_mut().0,
+            smooth_counts,
         }
     }
 
-    /// Paints at most [`MOST_POINTS`] points.
+    /// Returns the sum of the iteration counts painted so far.
+    pub(super) fn count_sum(&self) -> u64 {
+        self.count_sum
+    }
+
+    fn store_smooth_counts(
+        &mut self,
+        PixelBatch { indices, counts, total_iterations, magnitudes_squared }: PixelBatch<'_>,
+    ) {
+        for (((&index, &count), &total_iterations), &magnitude_squared) in
+            indices.iter().zip(counts).zip(total_iterations).zip(magnitudes_squared)
+        {
+            let value = if count < self.max_iterations {
+                smooth_count(total_iterations, magnitude_squared)
+            } else {
+                f64::INFINITY
+            };
+            self.smooth_counts[index as usize] = value;
+        }
+    }
+
+    /// Paints at most [`MAX_BATCH_LEN`] samples.
     #[inline(always)]
-    fn paint_few(&mut self, batch: Batch<'_>) {
-        let mut steps = [0.0; MOST_POINTS];
-        steps.iter_mut().zip(batch.steps).for_each(|(above, steps)| *above = steps - self.floor);
-        let batch = Batch { steps: &steps[..batch.steps.len()], ..batch };
-        if !self.heights.is_empty() {
-            self.measure(batch);
+    fn paint_chunk(&mut self, batch: PixelBatch<'_>) {
+        let mut shifted_totals = [0.0; MAX_BATCH_LEN];
+        shifted_totals
+            .iter_mut()
+            .zip(batch.total_iterations)
+            .for_each(|(shifted, total)| *shifted = total - self.palette_start);
+        let batch = PixelBatch { total_iterations: &shifted_totals[..batch.total_iterations.len()], ..batch };
+        if !self.smooth_counts.is_empty() {
+            self.store_smooth_counts(batch);
         }
-        let mut colours = [0; MOST_POINTS];
-        self.palette.colour(batch, self.limit, &mut colours);
-        for ((&index, &count), colour) in batch.index.iter().zip(batch.count).zip(colours) {
+        let mut colors = [0; MAX_BATCH_LEN];
+        self.palette.colorize(batch, self.max_iterations, &mut colors);
+        for ((&index, &count), color) in batch.indices.iter().zip(batch.counts).zip(colors) {
             let index = index as usize;
-            self.sum += u64::from(count);
-            let [red, green, blue, _] = colour.to_le_bytes();
+            self.count_sum += u64::from(count);
+            let [red, green, blue, _] = color.to_le_bytes();
             self.rgb[index] = [red, green, blue];
-            if let Some(place) = self.counts.get_mut(index) {
-                *place = count.to_le_bytes();
+            if let Some(slot) = self.counts.get_mut(index) {
+                *slot = count.to_le_bytes();
             }
         }
     }
 }
 
-impl Paint for TilePainter<'_> {
+impl Painter for TilePainter<'_> {
     const NEEDS_MAGNITUDE: bool = true;
 
     #[inline(always)]
-    fn batch(&mut self, batch: Batch<'_>) {
-        for start in (0..batch.index.len()).step_by(MOST_POINTS) {
-            let range = start..batch.index.len().min(start + MOST_POINTS);
-            self.paint_few(Batch {
-                index: &batch.index[range.clone()],
-                count: &batch.count[range.clone()],
-                steps: &batch.steps[range.clone()],
-                magnitude: &batch.magnitude[range],
+    fn paint_batch(&mut self, batch: PixelBatch<'_>) {
+        for start in (0..batch.indices.len()).step_by(MAX_BATCH_LEN) {
+            let range = start..batch.indices.len().min(start + MAX_BATCH_LEN);
+            self.paint_chunk(PixelBatch {
+                indices: &batch.indices[range.clone()],
+                counts: &batch.counts[range.clone()],
+                total_iterations: &batch.total_iterations[range.clone()],
+                magnitudes_squared: &batch.magnitudes_squared[range],
             });
         }
     }
 
     #[inline(always)]
-    fn inside(&mut self, index: u64) {
-        // The inside is black, and zeros are there already.
-        self.sum += u64::from(self.limit);
-        if let Some(place) = self.counts.get_mut(index as usize) {
-            *place = self.limit.to_le_bytes();
+    fn paint_interior(&mut self, index: u64) {
+        // The interior is black, and the RGB data is already zeroed.
+        self.count_sum += u64::from(self.max_iterations);
+        if let Some(slot) = self.counts.get_mut(index as usize) {
+            *slot = self.max_iterations.to_le_bytes();
         }
-        if let Some(height) = self.heights.get_mut(index as usize) {
-            *height = f64::INFINITY;
+        if let Some(slot) = self.smooth_counts.get_mut(index as usize) {
+            *slot = f64::INFINITY;
         }
     }
 }
@@ -140,22 +165,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_parts_of_a_result_follow_each_other() {
-        let plain = Layout { pixels: 10, has_counts: false };
-        assert_eq!((plain.rgb_at(0), plain.bytes()), (8, 38));
-        let counted = Layout { pixels: 10, has_counts: true };
-        assert_eq!((counted.count_at(1), counted.rgb_at(1), counted.bytes()), (12, 51, 78));
+    fn result_sections_are_contiguous() {
+        let without_counts = TileLayout { pixel_count: 10, has_counts: false };
+        assert_eq!((without_counts.rgb_offset(0), without_counts.total_bytes()), (8, 38));
+        let with_counts = TileLayout { pixel_count: 10, has_counts: true };
+        assert_eq!((with_counts.count_offset(1), with_counts.rgb_offset(1), with_counts.total_bytes()), (12, 51, 78));
     }
 
     #[test]
-    fn points_are_painted_in_their_places() {
-        let palette = Palette::Counted;
-        let layout = Layout { pixels: 3, has_counts: true };
-        let mut result = vec![0; layout.bytes() as usize];
+    fn painter_writes_samples_at_their_offsets() {
+        let palette = Palette::Modulo;
+        let layout = TileLayout { pixel_count: 3, has_counts: true };
+        let mut result = vec![0; layout.total_bytes() as usize];
         let mut painter = TilePainter::new(&palette, 0..9, layout, &mut result, &mut []);
-        painter.inside(0);
-        painter.batch(Batch { index: &[2], count: &[3], steps: &[4.0], magnitude: &[1e6] });
-        assert_eq!(painter.sum(), 12);
+        painter.paint_interior(0);
+        painter.paint_batch(PixelBatch {
+            indices: &[2],
+            counts: &[3],
+            total_iterations: &[4.0],
+            magnitudes_squared: &[1e6],
+        });
+        assert_eq!(painter.count_sum(), 12);
         assert_eq!(result[8..20], [9, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0]);
         assert_eq!(result[20..], [0, 0, 0, 0, 0, 0, 15, 39, 69]);
     }

@@ -1,69 +1,70 @@
-//! Places worth looking at, by name.
+//! The preset locations that `--view` selects.
 //!
-//! The five deep ones are locations of rust-fractal-core. `starfish` is a benchmark of Kalles Fraktaler too, and `flake` is Dinkydau's.
+//! The five deep zooms come from rust-fractal-core. `starfish` is also a Kalles Fraktaler benchmark, and `flake` is by
+//! Dinkydau.
 
-/// A named part of the plane.
+/// A named region of the complex plane.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct View {
-    /// Name of the view for `--view`.
+pub struct PresetView {
+    /// The name that `--view` accepts.
     pub name: &'static str,
-    /// Centre of the picture, as for `--center`.
+    /// The center, in the syntax of `--center`.
     pub center: &'static str,
-    /// Span of the real axis, as for `--width`.
+    /// The width in the complex plane, in the syntax of `--width`.
     pub width: &'static str,
-    /// A limit of iterations that shows it well.
-    pub iterations: u32,
+    /// An iteration limit that is high enough for this view.
+    pub max_iterations: u32,
 }
 
-/// Names of the views, the default first.
+/// Names of the presets, starting with the default.
 pub static NAMES: &[&str] = &[
     "full", "titan", "seahorse", "elephant", "spiral", "eye", "minibrot", "amulet", "starfish", "flake", "dragon",
     "lace",
 ];
 
-/// Every view, in the order of [`NAMES`]. The last five are deeper than 64-bit numbers go.
-pub static VIEWS: &[View] = &[
-    View { name: "full", center: "-0.5,0", width: "3", iterations: 1000 },
-    View { name: "titan", center: "-0.746,0.102", width: "0.004", iterations: 1000 },
-    View { name: "seahorse", center: "-0.7435669,0.1314023", width: "0.0022878", iterations: 3000 },
-    View { name: "elephant", center: "0.286931868895,0.014286693904", width: "0.00064", iterations: 2500 },
-    View { name: "spiral", center: "-0.77468061063,-0.13741688560", width: "1.5e-5", iterations: 4000 },
-    View { name: "eye", center: "-1.25066,0.02012", width: "0.00017", iterations: 4000 },
-    View { name: "minibrot", center: "-0.743643135,0.131825963", width: "1.6e-5", iterations: 5000 },
-    View {
+/// All presets, in the order of [`NAMES`]. The last five are beyond the precision of f64.
+pub static VIEWS: &[PresetView] = &[
+    PresetView { name: "full", center: "-0.5,0", width: "3", max_iterations: 1000 },
+    PresetView { name: "titan", center: "-0.746,0.102", width: "0.004", max_iterations: 1000 },
+    PresetView { name: "seahorse", center: "-0.7435669,0.1314023", width: "0.0022878", max_iterations: 3000 },
+    PresetView { name: "elephant", center: "0.286931868895,0.014286693904", width: "0.00064", max_iterations: 2500 },
+    PresetView { name: "spiral", center: "-0.77468061063,-0.13741688560", width: "1.5e-5", max_iterations: 4000 },
+    PresetView { name: "eye", center: "-1.25066,0.02012", width: "0.00017", max_iterations: 4000 },
+    PresetView { name: "minibrot", center: "-0.743643135,0.131825963", width: "1.6e-5", max_iterations: 5000 },
+    PresetView {
         name: "amulet",
         center: "-1.94027658588345321091739528561871158285329803755715228746270703125,-0.00015063432290237573328275931307447270339596507504722367456943365",
         width: "1.00002e-30",
-        iterations: 9_450,
+        max_iterations: 9_450,
     },
-    View {
+    PresetView {
         name: "starfish",
         center: "-0.0494700290631040937516922267273536301187457124882248793181049402326421947726869034279915499747594190000000000000000000,-0.6747875758446753640113920531305976563347707068224034806979997947909941983454845111514208499540310299999999999999999880",
         width: "7.11111e-50",
-        iterations: 263_010,
+        max_iterations: 263_010,
     },
-    View {
+    PresetView {
         name: "flake",
         center: "-1.99996619445037030418434688506350579675531241540724851511761922944801584242342684381376129778868913812287046406560949864353810575744772166485672496092803920095331999999999999999999999979999999999999999999999999999999999999999,-0.00000000000000000000000000000000030013824367909383240724973039775924987346831190773335270174257280120474975614823581185647299288414075519224186504978181625478528999999999999999999999979999999999999999999999999999999999999999",
         width: "2.77557e-157",
-        iterations: 60_000,
+        max_iterations: 60_000,
     },
-    View {
+    PresetView {
         name: "dragon",
         center: "-0.749999987350877481864108888020013802837969258626230419972587823828734338471228477079750588709551510361714463695461745528645748607681279674273355384334270208362211787387351792878073779449767292692440,0.001000038688236832013124581230049849132759425863378894883003211011278068229551274712347955044740933397589760194545872789087012331273586364914484522575986336846199522726507205442204060303594956029930",
         width: "1.92192e-191",
-        iterations: 5_000_000,
+        max_iterations: 5_000_000,
     },
-    View {
+    PresetView {
         name: "lace",
         center: "-0.160671574544376235234299806562325714463713365698322466075294476769843023909577654790769037756572078750948504637062800069784283006963539070396938476002191397367130415091653379715775734728331195648418196184720437315573495294645574770752080340338379190322084091695814872716225514834195509029187461868448533384966001341735332278497598401959,1.0369425716116291171688106641088455988538567298124323080597903890054138172127708543024909014955338074002178250818737097944716605548909996311034876508441714228244078222420638636408073445850546946976971476583353238902945581912155462907695065826318848338789529151847288915828593504988849176913597129353591778847015303039106385284417320876575",
         width: "1.77778e-318",
-        iterations: 212_138,
+        max_iterations: 212_138,
     },
 ];
 
-/// Finds the view with this name.
-pub fn find(name: &str) -> Option<&'static View> {
+/// Returns the preset with this name.
+pub fn find(name: &str) -> Option<&'static PresetView> {
     VIEWS.iter().find(|view| view.name == name)
 }
 
@@ -72,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_list_of_names_is_that_of_the_views() {
+    fn names_match_presets() {
         assert!(VIEWS.iter().map(|view| view.name).eq(NAMES.iter().copied()));
         assert!(NAMES.iter().all(|name| find(name).is_some()));
         assert_eq!(find("nowhere"), None);

@@ -1,108 +1,128 @@
-//! Fluxes between neighbouring cells of shallow water, along one direction: a second-order Godunov method.
+//! Numerical fluxes for the one-dimensional shallow-water equations, using a second-order Godunov method.
 //!
-//! The equations, with gravity and mean depth 1, for the depth h and the velocities u along and v across the direction:
-//! h_t + (hu)_x = 0, (hu)_t + (hu² + h²/2)_x = 0, (hv)_t + (huv)_x = 0 (LeVeque, Finite Volume Methods for Hyperbolic
-//! Problems, 2002, ch. 13). Slopes are limited as by van Leer's MC limiter (there, ch. 6), values at a cell's edges are
-//! taken half a step ahead by the equations in h, u and v (MUSCL-Hancock; Toro, Riemann Solvers and Numerical Methods
-//! for Fluid Dynamics, 2009, ch. 14), and the two values at an edge give Rusanov's flux (LeVeque, ch. 12).
+//! Gravity and the mean depth are both 1. With depth h, velocity u along the sweep direction and transverse velocity v,
+//! the equations are (LeVeque, *Finite Volume Methods for Hyperbolic Problems*, 2002, ch. 13):
 //!
-//! Only +, -, *, /, comparisons and square roots, none of them fused: the bits are the same everywhere.
+//! ```text
+//! h_t    + (hu)_x         = 0
+//! (hu)_t + (hu² + h²/2)_x = 0
+//! (hv)_t + (huv)_x        = 0
+//! ```
+//!
+//! 1. Slopes are limited with van Leer's MC limiter (LeVeque, ch. 6).
+//! 2. The values at each cell edge are advanced by half a time step in the variables h, u and v (MUSCL-Hancock; Toro,
+//!    *Riemann Solvers and Numerical Methods for Fluid Dynamics*, 2009, ch. 14).
+//! 3. The values on both sides of an edge are combined into the Rusanov flux (LeVeque, ch. 12).
+//!
+//! The code uses only +, -, *, /, comparisons and square roots, and no fused operations. Results are therefore
+//! bit-identical on every platform.
 
-/// Places of lines of cells in their slices: depths from 0 on, velocities along from `stride` on, across from 2 *
-/// `stride` on.
+/// The layout of a line buffer, which stores three fields for a line of cells: h at offset 0, u at `stride` and v at
+/// `2 * stride`.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Lines {
-    /// Distance between fields.
+pub(super) struct LineLayout {
+    /// Offset between consecutive fields.
     pub(super) stride: usize,
-    /// Number of fluxes; not more than `stride`.
+    /// Number of fluxes to compute. At most `stride`.
     pub(super) count: usize,
-    /// Length of a step divided by that of a cell.
-    pub(super) ratio: f64,
+    /// The time step divided by the cell size.
+    pub(super) dt_over_dx: f64,
 }
 
-/// Content of a cell, or flow through an edge: of depth, of motion along the direction, of motion across it.
+/// A cell's depth and velocities, or the fluxes of mass and momentum through an edge.
 #[derive(Debug, Clone, Copy)]
-struct Cell {
+struct CellValues {
     h: f64,
     u: f64,
     v: f64,
 }
 
-/// The smaller one; unlike `f64::min` it is one comparison, of which all bits are defined.
+/// Returns the smaller value. Unlike `f64::min`, the result is fully specified for signed zeros and NaN.
 #[inline(always)]
-fn smaller(a: f64, b: f64) -> f64 {
+fn min(a: f64, b: f64) -> f64 {
     if a < b { a } else { b }
 }
 
-/// The larger one.
+/// Returns the larger value. See [`min`] for why this does not use `f64::max`.
 #[inline(always)]
-fn larger(a: f64, b: f64) -> f64 {
+fn max(a: f64, b: f64) -> f64 {
     if a > b { a } else { b }
 }
 
-/// Half of the limited slope of a cell between two others.
+/// Returns half of the MC-limited slope at `center`.
 #[inline(always)]
-fn half_slope(before: f64, here: f64, after: f64) -> f64 {
-    let back = here - before;
-    let ahead = after - here;
-    let centred = 0.25 * (back + ahead);
-    let rising = smaller(smaller(back, ahead), centred);
-    let falling = larger(larger(back, ahead), centred);
-    larger(rising, 0.0) + smaller(falling, 0.0)
+fn half_slope(before: f64, center: f64, after: f64) -> f64 {
+    let backward_diff = center - before;
+    let forward_diff = after - center;
+    let half_central_diff = 0.25 * (backward_diff + forward_diff);
+    let positive_slope = min(min(backward_diff, forward_diff), half_central_diff);
+    let negative_slope = max(max(backward_diff, forward_diff), half_central_diff);
+    max(positive_slope, 0.0) + min(negative_slope, 0.0)
 }
 
-/// The cell `here` half a step ahead, at the edge to the one after it (`side` is 1) or before it (-1).
+/// Predicts the values at an edge of the cell `center`, half a time step ahead. `side` is 1 for the edge shared with
+/// `after`, and -1 for the edge shared with `before`.
 #[inline(always)]
-fn at_edge(before: Cell, here: Cell, after: Cell, ratio: f64, side: f64) -> Cell {
-    let h = half_slope(before.h, here.h, after.h);
-    let u = half_slope(before.u, here.u, after.u);
-    let v = half_slope(before.v, here.v, after.v);
-    Cell {
-        h: here.h + side * h - ratio * (here.u * h + here.h * u),
-        u: here.u + side * u - ratio * (here.u * u + h),
-        v: here.v + side * v - ratio * (here.u * v),
+fn predict_edge(before: CellValues, center: CellValues, after: CellValues, dt_over_dx: f64, side: f64) -> CellValues {
+    let h_slope = half_slope(before.h, center.h, after.h);
+    let u_slope = half_slope(before.u, center.u, after.u);
+    let v_slope = half_slope(before.v, center.v, after.v);
+    CellValues {
+        h: center.h + side * h_slope - dt_over_dx * (center.u * h_slope + center.h * u_slope),
+        u: center.u + side * u_slope - dt_over_dx * (center.u * u_slope + h_slope),
+        v: center.v + side * v_slope - dt_over_dx * (center.u * v_slope),
     }
 }
 
-/// Returns the flow from a cell with the value `left` at the edge to one with the value `right`.
+/// Returns the flux through an edge, given the values on its two sides.
 #[inline(always)]
-fn flux(left: Cell, right: Cell) -> Cell {
-    let speed = larger(left.u.abs(), right.u.abs()) + larger(left.h, right.h).sqrt();
-    let left_flow = left.h * left.u;
-    let right_flow = right.h * right.u;
-    let of_depth = left_flow + right_flow - speed * (right.h - left.h);
+fn rusanov_flux(left: CellValues, right: CellValues) -> CellValues {
+    let wave_speed = max(left.u.abs(), right.u.abs()) + max(left.h, right.h).sqrt();
+    let left_momentum = left.h * left.u;
+    let right_momentum = right.h * right.u;
+    let mass_flux = left_momentum + right_momentum - wave_speed * (right.h - left.h);
     let pressure = 0.5 * (left.h * left.h + right.h * right.h);
-    let along = left_flow * left.u + right_flow * right.u + pressure - speed * (right_flow - left_flow);
-    let across = left_flow * left.v + right_flow * right.v - speed * (right.h * right.v - left.h * left.v);
-    Cell { h: 0.5 * of_depth, u: 0.5 * along, v: 0.5 * across }
+    let normal_flux =
+        left_momentum * left.u + right_momentum * right.u + pressure - wave_speed * (right_momentum - left_momentum);
+    let transverse_flux =
+        left_momentum * left.v + right_momentum * right.v - wave_speed * (right.h * right.v - left.h * left.v);
+    CellValues { h: 0.5 * mass_flux, u: 0.5 * normal_flux, v: 0.5 * transverse_flux }
 }
 
-/// The fields of a line of cells.
+/// Splits a line buffer into its h, u and v fields.
 #[inline(always)]
-fn fields(line: &[f64], lines: Lines) -> [&[f64]; 3] {
-    let Lines { stride, count, .. } = lines;
+fn split_fields(line: &[f64], layout: LineLayout) -> [&[f64]; 3] {
+    let LineLayout { stride, count, .. } = layout;
     [&line[..count], &line[stride..][..count], &line[2 * stride..][..count]]
 }
 
-/// The fluxes between the cells of `left` and those of `right`, which lie between `before` and `after`.
+/// Computes the flux between each cell of `left` and the corresponding cell of `right`. `before` and `after` hold the
+/// outer cells of the four-cell stencil.
 #[inline(always)]
-pub(super) fn fluxes(lines: Lines, before: &[f64], left: &[f64], right: &[f64], after: &[f64], out: &mut [f64]) {
-    let Lines { stride, count, ratio } = lines;
-    let [before, left, right, after] = [before, left, right, after].map(|line| fields(line, lines));
+pub(super) fn compute_fluxes(
+    layout: LineLayout,
+    before: &[f64],
+    left: &[f64],
+    right: &[f64],
+    after: &[f64],
+    out: &mut [f64],
+) {
+    let LineLayout { stride, count, dt_over_dx } = layout;
+    let [before, left, right, after] = [before, left, right, after].map(|line| split_fields(line, layout));
     let (out_h, rest) = out.split_at_mut(stride);
     let (out_u, out_v) = rest.split_at_mut(stride);
     let out_h = &mut out_h[..count];
     let out_u = &mut out_u[..count];
     let out_v = &mut out_v[..count];
     for i in 0..count {
-        let cell = |line: [&[f64]; 3]| Cell { h: line[0][i], u: line[1][i], v: line[2][i] };
+        let cell = |line: [&[f64]; 3]| CellValues { h: line[0][i], u: line[1][i], v: line[2][i] };
         let before = cell(before);
         let left = cell(left);
         let right = cell(right);
         let after = cell(after);
-        let left_edge = at_edge(before, left, right, ratio, 1.0);
-        let right_edge = at_edge(left, right, after, ratio, -1.0);
-        let flux = flux(left_edge, right_edge);
+        let left_edge = predict_edge(before, left, right, dt_over_dx, 1.0);
+        let right_edge = predict_edge(left, right, after, dt_over_dx, -1.0);
+        let flux = rusanov_flux(left_edge, right_edge);
         out_h[i] = flux.h;
         out_u[i] = flux.u;
         out_v[i] = flux.v;
@@ -113,44 +133,45 @@ pub(super) fn fluxes(lines: Lines, before: &[f64], left: &[f64], right: &[f64], 
 mod tests {
     use super::*;
 
-    fn cell(h: f64, u: f64, v: f64) -> Cell {
-        Cell { h, u, v }
+    fn cell(h: f64, u: f64, v: f64) -> CellValues {
+        CellValues { h, u, v }
     }
 
     #[test]
-    fn slopes_are_those_of_straight_lines_and_none_at_extremes() {
+    fn slope_is_exact_on_linear_data_and_zero_at_extrema() {
         assert_eq!(half_slope(1.0, 3.0, 5.0), 1.0);
         assert_eq!(half_slope(5.0, 3.0, 1.0), -1.0);
         assert_eq!(half_slope(1.0, 3.0, 2.0), 0.0);
-        assert_eq!(half_slope(0.0, 1.0, 100.0), 1.0, "an edge isn't beyond a neighbour");
+        assert_eq!(half_slope(0.0, 1.0, 100.0), 1.0, "an edge value must not overshoot the neighboring cell");
     }
 
     #[test]
-    fn between_equal_cells_flows_what_the_equations_say() {
-        let here = cell(2.0, 3.0, 5.0);
-        let flux = flux(here, here);
+    fn flux_between_equal_cells_is_analytic_flux() {
+        let state = cell(2.0, 3.0, 5.0);
+        let flux = rusanov_flux(state, state);
         assert_eq!([flux.h, flux.u, flux.v], [6.0, 2.0 * 9.0 + 2.0, 30.0]);
     }
 
     #[test]
-    fn water_flows_from_the_deeper_cell_alike_in_both_directions() {
+    fn water_flows_symmetrically_from_deep_to_shallow() {
         let deep = cell(1.5, 0.0, 0.0);
         let shallow = cell(1.0, 0.0, 0.0);
-        assert!(flux(deep, shallow).h > 0.0);
-        assert_eq!(flux(shallow, deep).h, -flux(deep, shallow).h);
+        assert!(rusanov_flux(deep, shallow).h > 0.0);
+        assert_eq!(rusanov_flux(shallow, deep).h, -rusanov_flux(deep, shallow).h);
     }
 
     #[test]
-    fn a_line_has_the_fluxes_of_its_cells() {
-        let lines = Lines { stride: 5, count: 4, ratio: 0.3 };
+    fn line_fluxes_match_per_cell_fluxes() {
+        let layout = LineLayout { stride: 5, count: 4, dt_over_dx: 0.3 };
         let line = |shift: usize| -> Vec<f64> { (0..15).map(|i| 1.0 + ((i + shift) * 7 % 5) as f64 / 9.0).collect() };
         let [before, left, right, after] = [0, 1, 2, 3].map(line);
         let mut out = vec![0.0; 15];
-        fluxes(lines, &before, &left, &right, &after, &mut out);
+        compute_fluxes(layout, &before, &left, &right, &after, &mut out);
         for i in 0..4 {
             let [before, left, right, after] =
                 [&before, &left, &right, &after].map(|line| cell(line[i], line[5 + i], line[10 + i]));
-            let expected = flux(at_edge(before, left, right, 0.3, 1.0), at_edge(left, right, after, 0.3, -1.0));
+            let expected =
+                rusanov_flux(predict_edge(before, left, right, 0.3, 1.0), predict_edge(left, right, after, 0.3, -1.0));
             assert_eq!([out[i], out[5 + i], out[10 + i]], [expected.h, expected.u, expected.v]);
         }
         assert_eq!([out[4], out[9], out[14]], [0.0; 3]);

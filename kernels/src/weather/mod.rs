@@ -1,30 +1,31 @@
-//! A small kind of weather as a kernel: an ensemble of shallow seas whose starts differ a little. A task computes a
-//! member, and the sink computes the mean and the spread of all members.
+//! The `weather` kernel: an ensemble of shallow-water simulations with slightly different initial states.
+//!
+//! Each task simulates one ensemble member. The sink computes the mean and spread (standard deviation) across members.
 //!
 //! # Layout
-//! `options` reads the options into `params`. `start` makes a member's first state of numbers that `random` draws, and
-//! `model` moves it on, with `flux`. `plan` describes an ensemble before it is computed. `sink` writes the results of
-//! `statistics`, in `colours`.
+//! - `options` parses the command-line options into [`params`], and `plan` describes the resulting tasks.
+//! - `initial_state` generates a member's initial state from the random numbers of `rng`.
+//! - `model` advances the state in time, using the numerical fluxes from `flux`.
+//! - `sink` accumulates the members with `statistics`, and renders the result with `colormap`.
 
-mod colours;
+mod colormap;
 mod flux;
+mod initial_state;
 mod model;
 mod options;
 pub mod params;
 mod plan;
-mod random;
+mod rng;
 mod sink;
-mod start;
 mod statistics;
 
 use crate::simd::Simd;
-use crate::{Cancel, Compute, ComputeError, Kernel, OptionError, OptionSpec, OutputSpec, Plan, Request};
-use model::Model;
-use params::Params;
-use plan::Ensemble;
+use crate::{CancelFlag, Compute, ComputeError, Kernel, KernelPlan, OptionError, OptionSpec, OutputSpec, PlanRequest};
+use model::ShallowWaterModel;
+use params::WeatherParams;
+use plan::EnsemblePlan;
 
-/// Steps between looks at whether there is still water.
-const STEPS_PER_LOOK: u32 = 64;
+const STEPS_PER_STABILITY_CHECK: u32 = 64;
 
 /// The weather kernel.
 #[derive(Debug, Clone, Copy)]
@@ -54,43 +55,43 @@ impl Kernel for Weather {
         options::OUTPUTS
     }
 
-    fn plan(&self, request: &Request) -> Result<Box<dyn Plan>, OptionError> {
-        Ok(Box::new(Ensemble { params: options::params(request)? }))
+    fn plan(&self, request: &PlanRequest) -> Result<Box<dyn KernelPlan>, OptionError> {
+        Ok(Box::new(EnsemblePlan { params: options::parse_params(request)? }))
     }
 
     fn load(&self, params: &[u8]) -> Result<Box<dyn Compute>, ComputeError> {
-        Ok(Box::new(Members { params: Params::decode(params)?, simd: Simd::chosen() }))
+        Ok(Box::new(EnsembleSimulator { params: WeatherParams::decode(params)?, simd: Simd::selected() }))
     }
 }
 
-/// An ensemble whose members can be computed here.
+/// Simulates ensemble members on a host.
 #[derive(Debug)]
-struct Members {
-    params: Params,
+struct EnsembleSimulator {
+    params: WeatherParams,
     simd: Simd,
 }
 
-impl Compute for Members {
-    fn compute(&self, task: u32, cancel: &Cancel) -> Result<Vec<u8>, ComputeError> {
-        let tasks = self.params.members;
-        if task >= tasks {
-            return Err(ComputeError::NoSuchTask { task, tasks });
+impl Compute for EnsembleSimulator {
+    fn compute(&self, task: u32, cancel: &CancelFlag) -> Result<Vec<u8>, ComputeError> {
+        let task_count = self.params.members;
+        if task >= task_count {
+            return Err(ComputeError::NoSuchTask { task, task_count });
         }
-        let mut model = Model::new(&self.params, task, cancel)?;
+        let mut model = ShallowWaterModel::new(&self.params, task, cancel)?;
         for step in 0..self.params.steps {
             model.step(step, self.simd, cancel)?;
-            if (step + 1).is_multiple_of(STEPS_PER_LOOK) {
-                check(&model, task, step + 1)?;
+            if (step + 1).is_multiple_of(STEPS_PER_STABILITY_CHECK) {
+                check_stability(&model, task, step + 1)?;
             }
         }
-        check(&model, task, self.params.steps)?;
+        check_stability(&model, task, self.params.steps)?;
         Ok(model.into_depths().into_iter().flat_map(f64::to_le_bytes).collect())
     }
 }
 
-/// Checks that this is still a sea: all depths are positive numbers.
-fn check(model: &Model, member: u32, steps: u32) -> Result<(), ComputeError> {
-    if model.is_sound() {
+/// Fails if the simulation has become unstable: some depth is no longer finite and positive.
+fn check_stability(model: &ShallowWaterModel, member: u32, steps: u32) -> Result<(), ComputeError> {
+    if model.is_stable() {
         return Ok(());
     }
     let reason = format!(

@@ -1,179 +1,182 @@
-//! Rotating shallow water on a grid of square cells without edges: what leaves on one side comes in on the other.
+//! A rotating shallow-water model on a grid of square cells with periodic boundaries.
 //!
-//! A step takes every row and then every column (the next one every column and then every row: Strang's splitting,
-//! LeVeque 2002, ch. 19) through the fluxes of [`super::flux`], which take from one cell what they give to another: so
-//! water is neither made nor lost. Then momentum turns by the Coriolis force, by Cayley's rational rotation, which keeps
-//! its size.
+//! Each time step sweeps all rows and then all columns, and the order alternates between steps (Strang splitting;
+//! LeVeque 2002, ch. 19). The sweeps conserve mass, because each flux from [`super::flux`] is subtracted from one cell
+//! and added to its neighbor. The Coriolis force is then applied as a Cayley rotation, which needs no trigonometric
+//! functions and preserves the magnitude of the momentum.
 
-use super::flux::{Lines, fluxes};
-use super::params::Params;
-use super::start;
-use crate::kernel::{Cancel, Cancelled};
+use super::flux::{LineLayout, compute_fluxes};
+use super::initial_state;
+use super::params::WeatherParams;
+use crate::kernel::{CancelFlag, Cancelled};
 use crate::simd::Simd;
 
-/// Longest way that a wave may go in a step, in cells; 1 is the bound of Courant, Friedrichs and Lewy.
-const COURANT: f64 = 0.8;
+/// Maximum number of cells that a wave may travel in one time step. The CFL stability limit is 1.
+const COURANT_NUMBER: f64 = 0.8;
 
-/// Coriolis parameter, where the shorter side and the speed of long waves are 1: eddies of a quarter of that side last.
+/// The Coriolis parameter, in units where the domain's shorter side and the long-wave speed are both 1. With this
+/// value, eddies a quarter the size of that side persist.
 pub(super) const CORIOLIS: f64 = 4.0;
 
-/// Cells beyond each end of a row, copies of those at its other end.
-const GHOSTS: usize = 2;
+/// Number of ghost cells at each end of a row. They are copied from the opposite end to make the row periodic.
+const GHOST_CELLS: usize = 2;
 
-/// Water in motion: depth and momentum of each cell, row by row, and room for what a step needs.
-pub(super) struct Model {
+/// The simulation state: the depth `h` and the momenta `hu` and `hv` of each cell, in row-major order.
+pub(super) struct ShallowWaterModel {
     columns: usize,
     rows: usize,
     h: Vec<f64>,
     hu: Vec<f64>,
     hv: Vec<f64>,
-    /// Length of a step divided by that of a cell.
-    ratio: f64,
-    /// Cosine and sine of a step's turn.
-    turn: (f64, f64),
-    scratch: Scratch,
+    /// The time step divided by the cell size.
+    dt_over_dx: f64,
+    /// Cosine and sine of the Coriolis rotation per time step.
+    rotation: (f64, f64),
+    buffers: SweepBuffers,
 }
 
-/// Lines of cells, or of fluxes.
-struct Scratch {
-    /// Four neighbouring lines.
+/// Scratch buffers for the sweeps. Each holds one line of cells or fluxes.
+struct SweepBuffers {
+    /// A sliding window of four adjacent lines.
     lines: [Vec<f64>; 4],
-    /// The first line as it was before the sweep.
+    /// A copy of the first line from before the sweep, needed when the window wraps around.
     first_line: Vec<f64>,
-    /// The flux into the line that is changed, and out of it.
+    /// The fluxes into and out of the line being updated.
     fluxes: [Vec<f64>; 2],
-    /// The flux into the first line, which is also that out of the last.
+    /// The flux into the first line, which is also the flux out of the last line.
     first_flux: Vec<f64>,
 }
 
-/// Length of a step: no wave of the start's highest crest and deepest trough outruns it.
+/// Returns a time step that satisfies the CFL condition for the most extreme possible initial state.
 ///
-/// Along a simple wave u ± 2c is constant (LeVeque 2002, ch. 13), c being the root of the depth; so, from rest, |u| + c
-/// stays below twice the largest c less the smallest.
-pub(super) fn step_length(params: &Params) -> f64 {
-    let perturbed = params.perturb * start::MOST_WAVES_HEIGHT;
-    let fastest = (1.0 + start::MOST_BUMPS_HEIGHT + perturbed).sqrt();
-    let slowest = (1.0 - perturbed).sqrt();
-    COURANT * start::cell_length(params.grid) / (2.0 * fastest - slowest)
+/// Let c be the wave celerity, the square root of the depth. The invariant u ± 2c is constant across a simple wave
+/// (LeVeque 2002, ch. 13). Starting from rest, the wave speed |u| + c therefore stays below 2 max(c) - min(c).
+pub(super) fn time_step(params: &WeatherParams) -> f64 {
+    let max_perturbation = params.perturb * initial_state::MAX_TOTAL_WAVE_HEIGHT;
+    let max_celerity = (1.0 + initial_state::MAX_TOTAL_BUMP_HEIGHT + max_perturbation).sqrt();
+    let min_celerity = (1.0 - max_perturbation).sqrt();
+    COURANT_NUMBER * initial_state::cell_size(params.grid) / (2.0 * max_celerity - min_celerity)
 }
 
-impl Model {
-    /// Makes a member at its start.
-    pub(super) fn new(params: &Params, member: u32, cancel: &Cancel) -> Result<Self, Cancelled> {
-        let h = start::depths(params, member, cancel).ok_or(Cancelled)?;
-        let cells = h.len();
+impl ShallowWaterModel {
+    /// Creates the model in the initial state of ensemble member `member`.
+    pub(super) fn new(params: &WeatherParams, member: u32, cancel: &CancelFlag) -> Result<Self, Cancelled> {
+        let h = initial_state::depths(params, member, cancel).ok_or(Cancelled)?;
+        let cell_count = h.len();
         let columns = params.grid.width as usize;
         let rows = params.grid.height as usize;
-        let step = step_length(params);
-        let half_turn = 0.5 * CORIOLIS * step;
-        let whole = 1.0 + half_turn * half_turn;
-        let line = || vec![0.0; 3 * (columns + 2 * GHOSTS)];
+        let dt = time_step(params);
+        let half_angle = 0.5 * CORIOLIS * dt;
+        let denominator = 1.0 + half_angle * half_angle;
+        let new_line = || vec![0.0; 3 * (columns + 2 * GHOST_CELLS)];
         Ok(Self {
             columns,
             rows,
             h,
-            hu: vec![0.0; cells],
-            hv: vec![0.0; cells],
-            ratio: step / start::cell_length(params.grid),
-            turn: ((1.0 - half_turn * half_turn) / whole, 2.0 * half_turn / whole),
-            scratch: Scratch {
-                lines: [line(), line(), line(), line()],
-                first_line: line(),
-                fluxes: [line(), line()],
-                first_flux: line(),
+            hu: vec![0.0; cell_count],
+            hv: vec![0.0; cell_count],
+            dt_over_dx: dt / initial_state::cell_size(params.grid),
+            rotation: ((1.0 - half_angle * half_angle) / denominator, 2.0 * half_angle / denominator),
+            buffers: SweepBuffers {
+                lines: [new_line(), new_line(), new_line(), new_line()],
+                first_line: new_line(),
+                fluxes: [new_line(), new_line()],
+                first_flux: new_line(),
             },
         })
     }
 
-    /// Depths of all cells, row by row.
+    /// Returns the depth of each cell, in row-major order.
     pub(super) fn into_depths(self) -> Vec<f64> {
         self.h
     }
 
-    /// True if every depth is a number and there is water everywhere.
-    pub(super) fn is_sound(&self) -> bool {
+    /// Returns `true` if every depth is finite and positive.
+    pub(super) fn is_stable(&self) -> bool {
         self.h.iter().all(|&depth| depth > 0.0 && depth < f64::INFINITY)
     }
 
-    /// Makes the step of this number with an instruction set. The set changes the speed and no bit.
-    pub(super) fn step(&mut self, number: u32, simd: Simd, cancel: &Cancel) -> Result<(), Cancelled> {
-        match simd.supported() {
-            // NEON is in all code for aarch64.
-            Simd::Portable | Simd::Neon => self.step_here(number, cancel),
+    /// Advances the model by one time step. The result is bit-identical for every instruction set.
+    pub(super) fn step(&mut self, step_index: u32, simd: Simd, cancel: &CancelFlag) -> Result<(), Cancelled> {
+        match simd.or_fallback() {
+            // NEON is a baseline feature on aarch64, so the generic code already uses it.
+            Simd::Portable | Simd::Neon => self.step_generic(step_index, cancel),
             #[cfg(target_arch = "x86_64")]
-            #[expect(unsafe_code, reason = "a function for certain CPUs is called after asking the CPU")]
-            // SAFETY: `supported` has found these instructions on this CPU; one with AVX-512 has AVX2.
-            Simd::Avx2 | Simd::Avx512 => unsafe { self.step_avx2(number, cancel) },
+            #[expect(unsafe_code, reason = "calls a `target_feature` function after runtime detection")]
+            // SAFETY: `or_fallback` only returns instruction sets that the CPU supports, and AVX-512 implies AVX2.
+            Simd::Avx2 | Simd::Avx512 => unsafe { self.step_avx2(step_index, cancel) },
             #[cfg(not(target_arch = "x86_64"))]
-            Simd::Avx2 | Simd::Avx512 => unreachable!("`supported` never answers with another architecture's set"),
+            Simd::Avx2 | Simd::Avx512 => {
+                unreachable!("`or_fallback` never returns an x86 instruction set on this target")
+            }
         }
     }
 
     #[cfg(target_arch = "x86_64")]
     #[target_feature(enable = "avx2")]
-    fn step_avx2(&mut self, number: u32, cancel: &Cancel) -> Result<(), Cancelled> {
-        self.step_here(number, cancel)
+    fn step_avx2(&mut self, step_index: u32, cancel: &CancelFlag) -> Result<(), Cancelled> {
+        self.step_generic(step_index, cancel)
     }
 
     #[inline(always)]
-    fn step_here(&mut self, number: u32, cancel: &Cancel) -> Result<(), Cancelled> {
-        if number.is_multiple_of(2) {
+    fn step_generic(&mut self, step_index: u32, cancel: &CancelFlag) -> Result<(), Cancelled> {
+        if step_index.is_multiple_of(2) {
             self.sweep_rows(cancel)?;
             self.sweep_columns(cancel)?;
         } else {
             self.sweep_columns(cancel)?;
             self.sweep_rows(cancel)?;
         }
-        self.rotate(cancel)
+        self.apply_coriolis(cancel)
     }
 
     fn stride(&self) -> usize {
-        self.columns + 2 * GHOSTS
+        self.columns + 2 * GHOST_CELLS
     }
 
-    /// Moves water along rows.
+    /// Applies the horizontal fluxes.
     #[inline(always)]
-    fn sweep_rows(&mut self, cancel: &Cancel) -> Result<(), Cancelled> {
+    fn sweep_rows(&mut self, cancel: &CancelFlag) -> Result<(), Cancelled> {
         let columns = self.columns;
         let stride = self.stride();
-        let lines = Lines { stride, count: columns + 1, ratio: self.ratio };
-        let Scratch { lines: [line, ..], fluxes: [flux, _], .. } = &mut self.scratch;
+        let layout = LineLayout { stride, count: columns + 1, dt_over_dx: self.dt_over_dx };
+        let SweepBuffers { lines: [line, ..], fluxes: [flux, _], .. } = &mut self.buffers;
         let rows = self.h.chunks_exact_mut(columns).zip(self.hu.chunks_exact_mut(columns));
         for ((h, hu), hv) in rows.zip(self.hv.chunks_exact_mut(columns)) {
             if cancel.is_set() {
                 return Err(Cancelled);
             }
-            load(h, hu, hv, line, stride, GHOSTS);
+            load_line(h, hu, hv, line, stride, GHOST_CELLS);
             for field in line.chunks_exact_mut(stride) {
-                field.copy_within(columns..columns + GHOSTS, 0);
-                field.copy_within(GHOSTS..2 * GHOSTS, columns + GHOSTS);
+                field.copy_within(columns..columns + GHOST_CELLS, 0);
+                field.copy_within(GHOST_CELLS..2 * GHOST_CELLS, columns + GHOST_CELLS);
             }
-            fluxes(lines, line, &line[1..], &line[2..], &line[3..], flux);
+            compute_fluxes(layout, line, &line[1..], &line[2..], &line[3..], flux);
             for (field, flux) in [h, hu, hv].into_iter().zip(flux.chunks_exact(stride)) {
-                change(field, flux, &flux[1..], self.ratio);
+                apply_fluxes(field, flux, &flux[1..], self.dt_over_dx);
             }
         }
         Ok(())
     }
 
-    /// Moves water along columns. All columns are changed together, row by row; four lines hold the rows as they were
-    /// before.
+    /// Applies the vertical fluxes. All columns are updated together, one row at a time. The sliding window holds the
+    /// values of four rows from before the update.
     #[inline(always)]
-    fn sweep_columns(&mut self, cancel: &Cancel) -> Result<(), Cancelled> {
+    fn sweep_columns(&mut self, cancel: &CancelFlag) -> Result<(), Cancelled> {
         let columns = self.columns;
         let rows = self.rows;
         let stride = self.stride();
-        let shape = Lines { stride, count: columns, ratio: self.ratio };
-        let Scratch { lines, first_line, fluxes: [flux_in, flux_out], first_flux } = &mut self.scratch;
+        let layout = LineLayout { stride, count: columns, dt_over_dx: self.dt_over_dx };
+        let SweepBuffers { lines, first_line, fluxes: [flux_in, flux_out], first_flux } = &mut self.buffers;
         let h = &mut self.h;
         let hu = &mut self.hu;
         let hv = &mut self.hv;
         for (line, row) in lines.iter_mut().zip([rows - 2, rows - 1, 0, 1]) {
             let cells = row * columns..(row + 1) * columns;
-            load(&h[cells.clone()], &hv[cells.clone()], &hu[cells], line, stride, 0);
+            load_line(&h[cells.clone()], &hv[cells.clone()], &hu[cells], line, stride, 0);
         }
         first_line.copy_from_slice(&lines[2]);
-        fluxes(shape, &lines[0], &lines[1], &lines[2], &lines[3], first_flux);
+        compute_fluxes(layout, &lines[0], &lines[1], &lines[2], &lines[3], first_flux);
         flux_in.copy_from_slice(first_flux);
         for row in 0..rows {
             if cancel.is_set() {
@@ -182,30 +185,30 @@ impl Model {
             lines.rotate_left(1);
             if row + 2 < rows {
                 let cells = (row + 2) * columns..(row + 3) * columns;
-                load(&h[cells.clone()], &hv[cells.clone()], &hu[cells], &mut lines[3], stride, 0);
+                load_line(&h[cells.clone()], &hv[cells.clone()], &hu[cells], &mut lines[3], stride, 0);
             } else {
                 lines[3].copy_from_slice(first_line);
             }
             if row + 1 < rows {
-                fluxes(shape, &lines[0], &lines[1], &lines[2], &lines[3], flux_out);
+                compute_fluxes(layout, &lines[0], &lines[1], &lines[2], &lines[3], flux_out);
             } else {
                 flux_out.copy_from_slice(first_flux);
             }
             let cells = row * columns..(row + 1) * columns;
             let fields = [&mut h[cells.clone()], &mut hv[cells.clone()], &mut hu[cells]];
-            let flows = flux_in.chunks_exact(stride).zip(flux_out.chunks_exact(stride));
-            for (field, (flow_in, flow_out)) in fields.into_iter().zip(flows) {
-                change(field, flow_in, flow_out, self.ratio);
+            let field_fluxes = flux_in.chunks_exact(stride).zip(flux_out.chunks_exact(stride));
+            for (field, (inflow, outflow)) in fields.into_iter().zip(field_fluxes) {
+                apply_fluxes(field, inflow, outflow, self.dt_over_dx);
             }
             std::mem::swap(flux_in, flux_out);
         }
         Ok(())
     }
 
-    /// Turns momentum to the right, as the Coriolis force does in a step.
+    /// Rotates each cell's momentum clockwise by one time step's Coriolis deflection.
     #[inline(always)]
-    fn rotate(&mut self, cancel: &Cancel) -> Result<(), Cancelled> {
-        let (cosine, sine) = self.turn;
+    fn apply_coriolis(&mut self, cancel: &CancelFlag) -> Result<(), Cancelled> {
+        let (cosine, sine) = self.rotation;
         let rows = self.hu.chunks_exact_mut(self.columns).zip(self.hv.chunks_exact_mut(self.columns));
         for (hu, hv) in rows {
             if cancel.is_set() {
@@ -219,36 +222,44 @@ impl Model {
     }
 }
 
-/// Fills a line from `at` on with depths and velocities, from depths and momenta along and across it.
+/// Converts depths and momenta to depths and velocities, and stores each field in the buffer `line` starting at
+/// `offset`.
 #[inline(always)]
-fn load(h: &[f64], along: &[f64], across: &[f64], line: &mut [f64], stride: usize, at: usize) {
+fn load_line(
+    h: &[f64],
+    normal_momentum: &[f64],
+    transverse_momentum: &[f64],
+    line: &mut [f64],
+    stride: usize,
+    offset: usize,
+) {
     let count = h.len();
     let (line_h, rest) = line.split_at_mut(stride);
     let (line_u, line_v) = rest.split_at_mut(stride);
-    let line_h = &mut line_h[at..][..count];
-    let line_u = &mut line_u[at..][..count];
-    let line_v = &mut line_v[at..][..count];
-    let along = &along[..count];
-    let across = &across[..count];
+    let line_h = &mut line_h[offset..][..count];
+    let line_u = &mut line_u[offset..][..count];
+    let line_v = &mut line_v[offset..][..count];
+    let normal_momentum = &normal_momentum[..count];
+    let transverse_momentum = &transverse_momentum[..count];
     for i in 0..count {
-        let per_depth = 1.0 / h[i];
+        let inverse_depth = 1.0 / h[i];
         line_h[i] = h[i];
-        line_u[i] = along[i] * per_depth;
-        line_v[i] = across[i] * per_depth;
+        line_u[i] = normal_momentum[i] * inverse_depth;
+        line_v[i] = transverse_momentum[i] * inverse_depth;
     }
 }
 
-/// Changes a field by the flows into its cells and out of them.
+/// Updates each cell of `field` by its net flux.
 #[inline(always)]
-fn change(field: &mut [f64], flow_in: &[f64], flow_out: &[f64], ratio: f64) {
-    for ((value, flow_in), flow_out) in field.iter_mut().zip(flow_in).zip(flow_out) {
-        *value -= ratio * (flow_out - flow_in);
+fn apply_fluxes(field: &mut [f64], inflow: &[f64], outflow: &[f64], dt_over_dx: f64) {
+    for ((value, inflow), outflow) in field.iter_mut().zip(inflow).zip(outflow) {
+        *value -= dt_over_dx * (outflow - inflow);
     }
 }
 
 #[cfg(test)]
-impl Model {
-    /// Sets the depth of each cell by its column and row; nothing moves yet.
+impl ShallowWaterModel {
+    /// Resets the water to rest, with the depths given by `depth(column, row)`.
     pub(super) fn set_depths(&mut self, depth: impl Fn(usize, usize) -> f64) {
         self.h.iter_mut().enumerate().for_each(|(cell, h)| *h = depth(cell % self.columns, cell / self.columns));
         self.hu.fill(0.0);

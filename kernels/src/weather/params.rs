@@ -1,83 +1,81 @@
-//! Parameters that define an ensemble, their bounds, and their fixed binary encoding.
+//! The weather kernel's parameters, with their validation and fixed-size binary encoding.
 
 use std::ops::RangeInclusive;
 
 use crate::OptionError;
-use crate::decode::{ParamsError, field};
-use crate::picture::Size;
-use crate::typed::refused;
+use crate::decode::{ParamsError, read_field};
+use crate::option_parser::option_error;
+use crate::raster::Size;
 
-/// The first bytes of the encoding: its name and version.
+/// Identifies the encoding and its version.
 const MAGIC: [u8; 4] = *b"WTH1";
 
-/// Length of the encoding.
+/// Size of the encoded parameters.
 const ENCODED_BYTES: usize = 36;
 
-/// Number of members that an ensemble may have.
-const MEMBERS: RangeInclusive<u32> = 1..=10_000;
+const MEMBER_COUNT_RANGE: RangeInclusive<u32> = 1..=10_000;
 
-/// Cells of a side.
-const SIDE_CELLS: RangeInclusive<u32> = 8..=4096;
+/// Allowed width and height of the grid, in cells.
+const GRID_SIDE_RANGE: RangeInclusive<u32> = 8..=4096;
 
-/// The most steps of time.
-const MOST_STEPS: u32 = 1_000_000;
+const MAX_STEPS: u32 = 1_000_000;
 
-/// Length of a cell's surface height in a result: f64, little-endian.
+/// Size of one cell's surface height in a task result: a little-endian `f64`.
 pub(super) const HEIGHT_BYTES: u64 = 8;
 
-/// An ensemble: all that a host needs to compute any of its members.
+/// The parameters that a host needs to simulate any ensemble member.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Params {
-    /// Number of members.
+pub struct WeatherParams {
+    /// Number of ensemble members.
     pub members: u32,
-    /// Cells across and down.
+    /// Grid size in cells.
     pub grid: Size,
-    /// Steps of time.
+    /// Number of time steps.
     pub steps: u32,
-    /// Seed of all numbers that are drawn.
+    /// Random seed for the initial state and its perturbations.
     pub seed: u64,
-    /// The most that a member's start differs from the common one, in mean depths.
+    /// Maximum perturbation of a member's initial state, as a fraction of the mean depth.
     pub perturb: f64,
 }
 
-impl Params {
-    /// Cells of the grid.
-    pub(super) fn cells(&self) -> u64 {
+impl WeatherParams {
+    pub(super) fn cell_count(&self) -> u64 {
         self.grid.area()
     }
 
-    /// Length of a member's result: the height of each cell, row by row.
+    /// Returns the size of a member's result, which holds each cell's height in row-major order.
     pub(super) fn result_bytes(&self) -> u64 {
-        self.cells() * HEIGHT_BYTES
+        self.cell_count() * HEIGHT_BYTES
     }
 
-    /// Checks that everything is within its bounds.
+    /// Checks that all parameters are in range.
     ///
     /// # Errors
-    /// The first option that isn't, and what to type instead.
-    pub fn check(&self) -> Result<(), OptionError> {
+    /// Returns an error for the first invalid option.
+    pub fn check_ranges(&self) -> Result<(), OptionError> {
         let Self { members, grid, steps, perturb, .. } = *self;
-        if !MEMBERS.contains(&members) {
-            let reason = format!("{members} is not between {} and {}", MEMBERS.start(), MEMBERS.end());
-            return Err(refused(
+        if !MEMBER_COUNT_RANGE.contains(&members) {
+            let reason =
+                format!("{members} is not between {} and {}", MEMBER_COUNT_RANGE.start(), MEMBER_COUNT_RANGE.end());
+            return Err(option_error(
                 "members",
                 reason,
                 "use a number in that range; 20 members are enough to show the spread",
             ));
         }
-        if !SIDE_CELLS.contains(&grid.width) || !SIDE_CELLS.contains(&grid.height) {
-            let least = SIDE_CELLS.start();
-            let most = SIDE_CELLS.end();
-            let reason = format!("width and height must be between {least} and {most} cells, got {grid}");
-            return Err(refused("grid", reason, "expected WIDTHxHEIGHT, such as 256x256"));
+        if !GRID_SIDE_RANGE.contains(&grid.width) || !GRID_SIDE_RANGE.contains(&grid.height) {
+            let min = GRID_SIDE_RANGE.start();
+            let max = GRID_SIDE_RANGE.end();
+            let reason = format!("width and height must be between {min} and {max} cells, got {grid}");
+            return Err(option_error("grid", reason, "expected WIDTHxHEIGHT, such as 256x256"));
         }
-        if steps > MOST_STEPS {
-            let reason = format!("{steps} exceeds the maximum of {MOST_STEPS}");
-            return Err(refused("steps", reason, "use fewer steps, such as 1000"));
+        if steps > MAX_STEPS {
+            let reason = format!("{steps} exceeds the maximum of {MAX_STEPS}");
+            return Err(option_error("steps", reason, "use fewer steps, such as 1000"));
         }
         if !(0.0..=1.0).contains(&perturb) {
             let reason = format!("{perturb} is not between 0 and 1");
-            return Err(refused("perturb", reason, "use 0.01 for a small perturbation, or 0 for none"));
+            return Err(option_error("perturb", reason, "use 0.01 for a small perturbation, or 0 for none"));
         }
         Ok(())
     }
@@ -94,25 +92,25 @@ impl Params {
         bytes
     }
 
-    /// Reads the bytes that [`Params::encode`] wrote.
+    /// Decodes the output of [`WeatherParams::encode`].
     ///
     /// # Errors
-    /// The bytes, or the values in them, are wrong.
+    /// Fails if the encoding is malformed or a value is out of range.
     pub fn decode(bytes: &[u8]) -> Result<Self, ParamsError> {
         let bytes: &[u8; ENCODED_BYTES] =
             bytes.try_into().map_err(|_| ParamsError::WrongLength { expected: ENCODED_BYTES, actual: bytes.len() })?;
         if bytes[..4] != MAGIC {
             return Err(ParamsError::UnknownFormat { kernel: "weather" });
         }
-        let int = |i: usize| u32::from_le_bytes(field(bytes, 4 + 4 * i));
+        let read_u32 = |i: usize| u32::from_le_bytes(read_field(bytes, 4 + 4 * i));
         let params = Self {
-            members: int(0),
-            grid: Size::new(int(1), int(2)),
-            steps: int(3),
-            seed: u64::from_le_bytes(field(bytes, 20)),
-            perturb: f64::from_le_bytes(field(bytes, 28)),
+            members: read_u32(0),
+            grid: Size::new(read_u32(1), read_u32(2)),
+            steps: read_u32(3),
+            seed: u64::from_le_bytes(read_field(bytes, 20)),
+            perturb: f64::from_le_bytes(read_field(bytes, 28)),
         };
-        params.check()?;
+        params.check_ranges()?;
         Ok(params)
     }
 }
@@ -122,54 +120,54 @@ pub(super) mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// A small ensemble to vary.
-    pub(in crate::weather) fn small() -> Params {
-        Params { members: 3, grid: Size::new(24, 16), steps: 20, seed: 7, perturb: 0.01 }
+    /// Returns the parameters of a small ensemble, as a base for tests.
+    pub(in crate::weather) fn small_params() -> WeatherParams {
+        WeatherParams { members: 3, grid: Size::new(24, 16), steps: 20, seed: 7, perturb: 0.01 }
     }
 
-    fn problem(change: impl FnOnce(&mut Params)) -> String {
-        let mut params = small();
-        change(&mut params);
-        let error = params.check().unwrap_err();
+    fn validation_error(modify: impl FnOnce(&mut WeatherParams)) -> String {
+        let mut params = small_params();
+        modify(&mut params);
+        let error = params.check_ranges().unwrap_err();
         assert!(error.hint.is_some());
         error.to_string()
     }
 
     #[test]
-    fn values_outside_their_bounds_are_refused_by_name() {
-        assert_eq!(problem(|p| p.members = 0), "--members: 0 is not between 1 and 10000");
-        assert!(problem(|p| p.members = 10_001).starts_with("--members: 10001"));
+    fn range_errors_name_invalid_option() {
+        assert_eq!(validation_error(|p| p.members = 0), "--members: 0 is not between 1 and 10000");
+        assert!(validation_error(|p| p.members = 10_001).starts_with("--members: 10001"));
         assert_eq!(
-            problem(|p| p.grid.width = 7),
+            validation_error(|p| p.grid.width = 7),
             "--grid: width and height must be between 8 and 4096 cells, got 7x16"
         );
-        assert!(problem(|p| p.grid.height = 4097).starts_with("--grid: width and height"));
-        assert_eq!(problem(|p| p.steps = 1_000_001), "--steps: 1000001 exceeds the maximum of 1000000");
-        assert_eq!(problem(|p| p.perturb = 1.5), "--perturb: 1.5 is not between 0 and 1");
-        assert!(problem(|p| p.perturb = f64::NAN).starts_with("--perturb: NaN"));
-        assert!(problem(|p| p.perturb = -1e-9).starts_with("--perturb: -"));
+        assert!(validation_error(|p| p.grid.height = 4097).starts_with("--grid: width and height"));
+        assert_eq!(validation_error(|p| p.steps = 1_000_001), "--steps: 1000001 exceeds the maximum of 1000000");
+        assert_eq!(validation_error(|p| p.perturb = 1.5), "--perturb: 1.5 is not between 0 and 1");
+        assert!(validation_error(|p| p.perturb = f64::NAN).starts_with("--perturb: NaN"));
+        assert!(validation_error(|p| p.perturb = -1e-9).starts_with("--perturb: -"));
     }
 
     proptest! {
         #[test]
-        fn any_bytes_are_read_or_refused(bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
-            prop_assert!(Params::decode(&bytes).is_err());
+        fn rejects_random_bytes(bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
+            prop_assert!(WeatherParams::decode(&bytes).is_err());
         }
 
         #[test]
-        fn changed_bytes_are_refused_or_mean_what_they_say(at in 0..ENCODED_BYTES, value in any::<u8>()) {
-            let mut bytes = small().encode();
-            bytes[at] = value;
-            if let Ok(params) = Params::decode(&bytes) {
+        fn corrupted_encoding_is_rejected_or_round_trips(index in 0..ENCODED_BYTES, value in any::<u8>()) {
+            let mut bytes = small_params().encode();
+            bytes[index] = value;
+            if let Ok(params) = WeatherParams::decode(&bytes) {
                 prop_assert_eq!(params.encode(), bytes);
             }
         }
     }
 
     #[test]
-    fn what_was_encoded_is_read_back() {
-        assert_eq!(Params::decode(&small().encode()), Ok(small()));
-        assert_eq!(small().encode().len(), ENCODED_BYTES);
-        assert!(Params::decode(&small().encode()[1..]).is_err());
+    fn encoding_round_trips() {
+        assert_eq!(WeatherParams::decode(&small_params().encode()), Ok(small_params()));
+        assert_eq!(small_params().encode().len(), ENCODED_BYTES);
+        assert!(WeatherParams::decode(&small_params().encode()[1..]).is_err());
     }
 }

@@ -1,39 +1,38 @@
-//! Plan of an ensemble: all that is known before any of it is computed.
+//! The weather kernel's plan: one task per ensemble member, with estimates of memory and disk usage.
 
 use std::io;
 
-use super::options::FOLDER;
-use super::params::{HEIGHT_BYTES, Params};
+use super::options::OUTPUT_DIR_OPTION;
+use super::params::{HEIGHT_BYTES, WeatherParams};
 use super::sink::EnsembleSink;
-use crate::picture::npy::{self, Element};
-use crate::picture::png;
-use crate::{Outputs, Plan, Sink};
+use crate::raster::npy::{self, ElementType};
+use crate::raster::png;
+use crate::{KernelPlan, OutputFactory, ResultSink};
 
-/// Fields that a member is made of: depth and two momenta, of f64 as a result is.
-const FIELDS: u64 = 3;
+/// Number of fields in the model: depth and two momentum components. Each field is as large as a result.
+const FIELD_COUNT: u64 = 3;
 
-/// Lines of a row's length that a step needs, with room to spare.
-const LINES: u64 = 32;
+/// An upper bound on the size of the model's scratch buffers, in grid rows.
+const SCRATCH_ROWS: u64 = 32;
 
-/// Memory that a computation takes beside its fields: the stack, the waves of a start.
-const COMPUTE_BYTES: u64 = 512 * 1024;
+/// Allowance for a task's other memory, such as the stack and the waves of the initial state.
+const OVERHEAD_BYTES: u64 = 512 * 1024;
 
-/// An ensemble that was asked for.
-pub(super) struct Ensemble {
-    pub(super) params: Params,
+pub(super) struct EnsemblePlan {
+    pub(super) params: WeatherParams,
 }
 
-impl Plan for Ensemble {
+impl KernelPlan for EnsemblePlan {
     fn params(&self) -> Vec<u8> {
         self.params.encode()
     }
 
-    fn tasks(&self) -> u32 {
+    fn task_count(&self) -> u32 {
         self.params.members
     }
 
-    fn describe(&self, task: u32) -> String {
-        let Params { grid, steps, .. } = self.params;
+    fn describe_task(&self, task: u32) -> String {
+        let WeatherParams { grid, steps, .. } = self.params;
         format!("{task}\tmember {task}\t{grid} cells, {steps} steps")
     }
 
@@ -42,8 +41,8 @@ impl Plan for Ensemble {
     }
 
     fn task_memory_bytes(&self) -> u64 {
-        let line = u64::from(self.params.grid.width) * HEIGHT_BYTES;
-        (FIELDS + 1) * self.params.result_bytes() + LINES * line + COMPUTE_BYTES
+        let row_bytes = u64::from(self.params.grid.width) * HEIGHT_BYTES;
+        (FIELD_COUNT + 1) * self.params.result_bytes() + SCRATCH_ROWS * row_bytes + OVERHEAD_BYTES
     }
 
     fn smaller_tasks_hint(&self) -> &'static str {
@@ -56,10 +55,10 @@ impl Plan for Ensemble {
 
     fn output_bytes(&self) -> Vec<(&'static str, u64)> {
         let grid = self.params.grid;
-        vec![(FOLDER, 2 * (png::most_bytes(grid) + npy::bytes(Element::F64, grid)))]
+        vec![(OUTPUT_DIR_OPTION, 2 * (png::max_file_bytes(grid) + npy::file_bytes(ElementType::F64, grid)))]
     }
 
-    fn sink(&self, outputs: Box<dyn Outputs>) -> io::Result<Box<dyn Sink>> {
+    fn create_sink(&self, outputs: Box<dyn OutputFactory>) -> io::Result<Box<dyn ResultSink>> {
         Ok(Box::new(EnsembleSink::new(&self.params, outputs)?))
     }
 }
@@ -67,18 +66,18 @@ impl Plan for Ensemble {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::weather::params::tests::small;
+    use crate::weather::params::tests::small_params;
 
     #[test]
-    fn a_task_is_described_as_a_member() {
-        assert_eq!(Ensemble { params: small() }.describe(2), "2\tmember 2\t24x16 cells, 20 steps");
+    fn describes_task_as_ensemble_member() {
+        assert_eq!(EnsemblePlan { params: small_params() }.describe_task(2), "2\tmember 2\t24x16 cells, 20 steps");
     }
 
     #[test]
-    fn a_result_has_a_number_for_each_cell() {
-        let plan = Ensemble { params: small() };
+    fn result_has_one_value_per_cell() {
+        let plan = EnsemblePlan { params: small_params() };
         assert_eq!(plan.result_bytes(0), 24 * 16 * 8);
         assert!(plan.task_memory_bytes() > 4 * plan.result_bytes(0));
-        assert_eq!(plan.tasks(), 3);
+        assert_eq!(plan.task_count(), 3);
     }
 }

@@ -1,125 +1,125 @@
-//! Adds members, which come in any order, to the ensemble's mean and spread, and writes these.
+//! Accumulates member results into the ensemble's mean and spread, and writes the output files.
 //!
-//! Members are added in the order of their numbers, each as soon as all before it are known to be there or missing, and
-//! read a few rows at a time: the sums' bits depend on the order, and memory holds two fields, however many members there
-//! are.
+//! Results arrive in any order, but floating-point sums depend on the order of their terms. Members are therefore added
+//! in index order, each as soon as all earlier members have completed or been reported missing. Results are read in
+//! chunks, so only two full fields are in memory regardless of the ensemble size.
 
 use std::io::{self, BufWriter, Write};
 
-use super::colours::Scale;
-use super::options::FOLDER;
-use super::params::{HEIGHT_BYTES, Params};
-use super::statistics::Statistics;
-use crate::picture::Size;
-use crate::picture::npy::{self, Element};
-use crate::picture::png::{self, PngWriter};
-use crate::task_state::TaskState;
-use crate::{Outputs, Results, Sink, SinkReport};
+use super::colormap::ColorScale;
+use super::options::OUTPUT_DIR_OPTION;
+use super::params::{HEIGHT_BYTES, WeatherParams};
+use super::statistics::RunningStatistics;
+use crate::raster::Size;
+use crate::raster::npy::{self, ElementType};
+use crate::raster::png::{self, PngWriter};
+use crate::result_state::TaskResultState;
+use crate::{OutputFactory, ResultReader, ResultSink, SinkReport};
 
-/// Bytes of a member that are read at once.
-const READ_BYTES: u64 = 1 << 20;
+const READ_CHUNK_BYTES: u64 = 1 << 20;
 
-/// Depth of still water, where the picture of the mean is white.
-const STILL: f64 = 1.0;
+/// The depth of undisturbed water, which is white in the image of the mean.
+const RESTING_DEPTH: f64 = 1.0;
 
-type File = BufWriter<Box<dyn Write + Send>>;
+type OutputWriter = BufWriter<Box<dyn Write + Send>>;
 
 /// Sink that writes the mean and the spread of an ensemble.
 pub(super) struct EnsembleSink {
-    params: Params,
-    members: Vec<TaskState>,
-    /// The first member that is neither added nor known to be missing.
-    next: usize,
-    statistics: Statistics,
-    mean: Files,
-    spread: Files,
+    params: WeatherParams,
+    member_states: Vec<TaskResultState>,
+    /// Index of the first member that has not been added or skipped yet.
+    next_member: usize,
+    statistics: RunningStatistics,
+    mean_files: FieldFiles,
+    spread_files: FieldFiles,
 }
 
-/// The two files of a field.
-struct Files {
-    picture: File,
-    array: File,
+/// The `.png` and `.npy` outputs for one field.
+struct FieldFiles {
+    png_file: OutputWriter,
+    npy_file: OutputWriter,
 }
 
-impl Files {
-    fn create(name: &str, outputs: &mut dyn Outputs) -> io::Result<Self> {
-        let mut open = |ending| outputs.create(FOLDER, Some(&format!("{name}.{ending}"))).map(BufWriter::new);
-        Ok(Self { picture: open("png")?, array: open("npy")? })
+impl FieldFiles {
+    fn create(name: &str, outputs: &mut dyn OutputFactory) -> io::Result<Self> {
+        let mut open_output =
+            |extension| outputs.create(OUTPUT_DIR_OPTION, Some(&format!("{name}.{extension}"))).map(BufWriter::new);
+        Ok(Self { png_file: open_output("png")?, npy_file: open_output("npy")? })
     }
 
-    /// Writes a field of that many columns and rows.
-    fn write(mut self, size: Size, values: &[f64], scale: Scale) -> io::Result<()> {
-        npy::write_header(&mut self.array, Element::F64, size)?;
-        values.iter().try_for_each(|value| self.array.write_all(&value.to_le_bytes()))?;
-        self.array.flush()?;
+    /// Writes `values` to both files.
+    fn write(mut self, size: Size, values: &[f64], scale: ColorScale) -> io::Result<()> {
+        npy::write_header(&mut self.npy_file, ElementType::F64, size)?;
+        values.iter().try_for_each(|value| self.npy_file.write_all(&value.to_le_bytes()))?;
+        self.npy_file.flush()?;
         let columns = size.width as usize;
-        let mut picture = PngWriter::new(self.picture, size)?;
+        let mut png_writer = PngWriter::new(self.png_file, size)?;
         for band in values.chunks(png::band_rows(size) as usize * columns) {
-            let rgb: Vec<u8> = band.iter().flat_map(|value| scale.colour(*value)).collect();
-            picture.write_bands(&[&rgb])?;
+            let rgb: Vec<u8> = band.iter().flat_map(|value| scale.color(*value)).collect();
+            png_writer.write_bands(&[&rgb])?;
         }
-        picture.finish()
+        png_writer.finish()
     }
 }
 
 impl EnsembleSink {
-    pub(super) fn new(params: &Params, mut outputs: Box<dyn Outputs>) -> io::Result<Self> {
+    pub(super) fn new(params: &WeatherParams, mut outputs: Box<dyn OutputFactory>) -> io::Result<Self> {
         Ok(Self {
-            members: vec![TaskState::Awaited; params.members as usize],
-            next: 0,
-            statistics: Statistics::new(params.cells() as usize),
-            mean: Files::create("mean", outputs.as_mut())?,
-            spread: Files::create("spread", outputs.as_mut())?,
+            member_states: vec![TaskResultState::Pending; params.members as usize],
+            next_member: 0,
+            statistics: RunningStatistics::new(params.cell_count() as usize),
+            mean_files: FieldFiles::create("mean", outputs.as_mut())?,
+            spread_files: FieldFiles::create("spread", outputs.as_mut())?,
             params: params.clone(),
         })
     }
 
-    /// Adds the members whose turn has come.
-    fn add_known(&mut self, results: &dyn Results) -> io::Result<()> {
-        while let Some(member) = self.members.get(self.next) {
-            match member {
-                TaskState::Awaited => break,
-                TaskState::Completed => self.add(self.next as u32, results)?,
-                TaskState::Missing => {}
+    /// Adds completed members in index order, stopping at the first pending one.
+    fn add_ready_members(&mut self, results: &dyn ResultReader) -> io::Result<()> {
+        while let Some(state) = self.member_states.get(self.next_member) {
+            match state {
+                TaskResultState::Pending => break,
+                TaskResultState::Completed => self.add_member(self.next_member as u32, results)?,
+                TaskResultState::Missing => {}
             }
-            self.next += 1;
+            self.next_member += 1;
         }
         Ok(())
     }
 
-    fn add(&mut self, member: u32, results: &dyn Results) -> io::Result<()> {
-        let bytes = self.params.result_bytes();
-        let mut buffer = vec![0; READ_BYTES.min(bytes) as usize];
-        for offset in (0..bytes).step_by(buffer.len()) {
-            let part = &mut buffer[..READ_BYTES.min(bytes - offset) as usize];
-            results.read_at(member, offset, part)?;
-            let values = part.as_chunks().0.iter().map(|bytes| f64::from_le_bytes(*bytes));
-            self.statistics.add((offset / HEIGHT_BYTES) as usize, values);
+    fn add_member(&mut self, member: u32, results: &dyn ResultReader) -> io::Result<()> {
+        let result_bytes = self.params.result_bytes();
+        let mut buffer = vec![0; READ_CHUNK_BYTES.min(result_bytes) as usize];
+        for offset in (0..result_bytes).step_by(buffer.len()) {
+            let chunk = &mut buffer[..READ_CHUNK_BYTES.min(result_bytes - offset) as usize];
+            results.read_at(member, offset, chunk)?;
+            let values = chunk.as_chunks().0.iter().map(|bytes| f64::from_le_bytes(*bytes));
+            self.statistics.add_chunk((offset / HEIGHT_BYTES) as usize, values);
         }
-        self.statistics.end_field();
+        self.statistics.finish_field();
         Ok(())
     }
 }
 
-impl Sink for EnsembleSink {
-    fn completed(&mut self, task: u32, results: &dyn Results) -> io::Result<()> {
-        self.members[task as usize] = TaskState::Completed;
-        self.add_known(results)
+impl ResultSink for EnsembleSink {
+    fn on_completed(&mut self, task: u32, results: &dyn ResultReader) -> io::Result<()> {
+        self.member_states[task as usize] = TaskResultState::Completed;
+        self.add_ready_members(results)
     }
 
-    fn missing(&mut self, task: u32, results: &dyn Results) -> io::Result<()> {
-        self.members[task as usize] = TaskState::Missing;
-        self.add_known(results)
+    fn on_missing(&mut self, task: u32, results: &dyn ResultReader) -> io::Result<()> {
+        self.member_states[task as usize] = TaskResultState::Missing;
+        self.add_ready_members(results)
     }
 
     fn finish(self: Box<Self>) -> io::Result<SinkReport> {
-        debug_assert_eq!(self.next, self.members.len(), "every task was announced");
-        let members = u64::from(self.statistics.fields());
-        let (mean, spread) = self.statistics.end();
+        debug_assert_eq!(self.next_member, self.member_states.len(), "every task must have been reported");
+        let member_count = u64::from(self.statistics.field_count());
+        let (mean, spread) = self.statistics.finish();
         let grid = self.params.grid;
-        self.mean.write(grid, &mean, Scale::around(STILL, &mean))?;
-        self.spread.write(grid, &spread, Scale::upward(&spread))?;
-        let updates = members * u64::from(self.params.steps) * self.params.cells();
-        Ok(SinkReport { totals: vec![("members", members), ("updates", updates)] })
+        self.mean_files.write(grid, &mean, ColorScale::diverging(RESTING_DEPTH, &mean))?;
+        self.spread_files.write(grid, &spread, ColorScale::sequential(&spread))?;
+        let cell_updates = member_count * u64::from(self.params.steps) * self.params.cell_count();
+        Ok(SinkReport { totals: vec![("members", member_count), ("updates", cell_updates)] })
     }
 }

@@ -1,172 +1,234 @@
-//! The rules of the file model, in terms of what a user can observe.
+//! Checks the observable results of a scenario against the rules of the file model.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::run::Run;
-use super::scenario::{CACHE, CACHED, DATABASE, Scenario, Task};
-use super::tree::{Node, Tree, minus, without_directories};
+use super::run::ScenarioRun;
+use super::scenario::{CACHE_DIR, CACHE_FILES, DATABASE_FILES, FileScenario, ScenarioTask};
+use super::tree::{FileTree, FileTreeNode, difference, without_directories};
 
-/// How often each case has been checked, to show that the seeds reach it.
-type Counts = BTreeMap<&'static str, u64>;
+/// How often each case was checked. The test prints these counts to show which cases the seeds cover.
+type CheckCounts = BTreeMap<&'static str, u64>;
 
-pub(super) fn check(scenario: &Scenario, run: &Run<'_>, counts: &mut Counts) -> Result<(), String> {
-    let written = scenario.tasks.iter().map(|task| run.written(task)).collect();
-    let mut rules = Rules { scenario, run, written, counts };
-    rules.tasks_see_their_predecessors()?;
-    rules.without_conflicts_the_trees_are_equal()?;
-    rules.every_version_is_retrievable()?;
-    rules.nothing_local_is_destroyed()?;
-    rules.a_journal_stays_with_its_database()
+/// Checks all rules, and returns a description of the first violation.
+pub(super) fn check(
+    scenario: &FileScenario,
+    run: &ScenarioRun<'_>,
+    check_counts: &mut CheckCounts,
+) -> Result<(), String> {
+    let written_by_task = scenario.tasks.iter().map(|task| run.written_files(task)).collect();
+    let mut checker = FileModelChecker { scenario, run, written_by_task, check_counts };
+    checker.check_task_inputs()?;
+    checker.check_project_matches_sequential_run()?;
+    checker.check_every_version_is_retrievable()?;
+    checker.check_local_files_survive()?;
+    checker.check_wal_matches_database()
 }
 
-struct Rules<'a> {
-    scenario: &'a Scenario,
-    run: &'a Run<'a>,
-    written: Vec<Tree>,
-    counts: &'a mut Counts,
+struct FileModelChecker<'a> {
+    scenario: &'a FileScenario,
+    run: &'a ScenarioRun<'a>,
+    /// The files that each task created or changed, indexed by task ID.
+    written_by_task: Vec<FileTree>,
+    check_counts: &'a mut CheckCounts,
 }
 
-impl Rules<'_> {
-    fn require(&mut self, case: &'static str, holds: bool, detail: impl std::fmt::Debug) -> Result<(), String> {
-        *self.counts.entry(case).or_default() += 1;
-        if holds { Ok(()) } else { Err(format!("{case}: {detail:?}\nproject: {:?}", self.run.project)) }
+impl FileModelChecker<'_> {
+    /// Counts one check of `case`, and returns an error that includes `detail` if `condition` is false.
+    fn require(&mut self, case: &'static str, condition: bool, detail: impl std::fmt::Debug) -> Result<(), String> {
+        *self.check_counts.entry(case).or_default() += 1;
+        if condition { Ok(()) } else { Err(format!("{case}: {detail:?}\nproject: {:?}", self.run.final_project)) }
     }
 
-    /// Returns true if a warning names the path, or is cut short.
-    fn is_mentioned(&self, warning: &str, path: &str) -> bool {
+    /// Returns `true` if titan printed `warning` for `path`. A truncated list of paths counts as a match.
+    fn has_warning_for(&self, warning: &str, path: &str) -> bool {
         self.run.stderr.lines().any(|line| line.contains(warning) && (line.contains(path) || line.ends_with(" more")))
     }
 
-    fn saved_as(&self, task: &Task, path: &str) -> Option<&str> {
+    /// Returns the path at which titan saved a task's conflicting version of `path`, if any.
+    fn conflict_copy_path(&self, task: &ScenarioTask, path: &str) -> Option<&str> {
         let mut conflicts = self.run.summary["conflicts"].as_array().unwrap().iter();
-        conflicts.find(|it| it["job"] == task.job && it["task"] == task.index && it["path"] == path)?["saved_as"]
+        conflicts.find(|conflict| {
+            conflict["job"] == task.job && conflict["task"] == task.index && conflict["path"] == path
+        })?["saved_as"]
             .as_str()
     }
 
-    fn is_edited(&self, path: &str) -> bool {
-        let mut edits = self.scenario.tasks.iter().filter_map(|task| task.local_edit);
-        edits.any(|edited| edited == path || (path == "w/new" && edited.starts_with(path)))
+    fn was_edited_locally(&self, path: &str) -> bool {
+        let mut edited_paths = self.scenario.tasks.iter().filter_map(|task| task.local_edit);
+        edited_paths.any(|edited_path| edited_path == path || (path == "w/new" && edited_path.starts_with(path)))
     }
 
-    fn tasks_see_their_predecessors(&mut self) -> Result<(), String> {
+    /// A task must start with the result of running its predecessors. If those conflict, each of its files must be a
+    /// version that was uploaded or that a predecessor wrote.
+    fn check_task_inputs(&mut self) -> Result<(), String> {
         for task in &self.scenario.tasks {
-            let seen = self.run.before(task);
-            if self.scenario.is_determinate(&task.predecessors) {
-                let expected = self.run.sequential(self.scenario, &task.predecessors);
+            let actual = self.run.task_start_tree(task);
+            if self.scenario.is_deterministic(&task.predecessors) {
+                let expected = self.run.run_sequentially(self.scenario, &task.predecessors);
                 self.require(
                     "inputs",
-                    seen == expected,
-                    (task.name(), minus(&seen, &expected), minus(&expected, &seen)),
+                    actual == expected,
+                    (task.name(), difference(&actual, &expected), difference(&expected, &actual)),
                 )?;
             } else {
-                let versions =
-                    task.predecessors.iter().flat_map(|it| self.written[*it].values()).chain(self.run.sent.values());
-                let seen = without_directories(seen);
-                let foreign = seen.iter().find(|(_, node)| !versions.clone().any(|version| version == *node));
-                self.require("inputs after a conflict", foreign.is_none(), (task.name(), foreign))?;
+                let known_versions = task
+                    .predecessors
+                    .iter()
+                    .flat_map(|task_id| self.written_by_task[*task_id].values())
+                    .chain(self.run.uploaded_files.values());
+                let actual = without_directories(actual);
+                let unknown_file =
+                    actual.iter().find(|(_, node)| !known_versions.clone().any(|version| version == *node));
+                self.require("inputs after a conflict", unknown_file.is_none(), (task.name(), unknown_file))?;
             }
         }
         Ok(())
     }
 
-    fn without_conflicts_the_trees_are_equal(&mut self) -> Result<(), String> {
+    /// Without conflicts, the final project must match a sequential run, apart from caches, local edits and reported
+    /// deletions.
+    fn check_project_matches_sequential_run(&mut self) -> Result<(), String> {
         let tasks = &self.scenario.tasks;
         let run = self.run;
-        let all: BTreeSet<usize> = (0..tasks.len()).collect();
-        if !self.scenario.is_determinate(&all) || tasks.iter().flat_map(|it| &it.writes).any(|it| self.is_edited(it)) {
+        let all_task_ids: BTreeSet<usize> = (0..tasks.len()).collect();
+        if !self.scenario.is_deterministic(&all_task_ids)
+            || tasks.iter().flat_map(|task| &task.writes).any(|path| self.was_edited_locally(path))
+        {
             return Ok(());
         }
-        let mut expected = minus(&run.initial, &run.sent);
-        let ignored = expected.clone();
-        expected.extend(run.sequential(self.scenario, &all));
-        expected.retain(|path, _| !path.starts_with(CACHE));
-        let is_deleted =
-            |path: &String| expected.get(path) == ignored.get(path) && self.is_mentioned("tasks deleted", path);
-        let mut different = [minus(&expected, &run.project), minus(&run.project, &expected)];
-        different.iter_mut().for_each(|tree| tree.retain(|path, _| !self.is_edited(path) && !is_deleted(path)));
-        self.require("equal trees", different.iter().all(Tree::is_empty), &different)
+        let mut expected = difference(&run.initial_project, &run.uploaded_files);
+        let ignored_files = expected.clone();
+        expected.extend(run.run_sequentially(self.scenario, &all_task_ids));
+        expected.retain(|path, _| !path.starts_with(CACHE_DIR));
+        let is_deleted = |path: &String| {
+            expected.get(path) == ignored_files.get(path) && self.has_warning_for("tasks deleted", path)
+        };
+        let mut differences = [difference(&expected, &run.final_project), difference(&run.final_project, &expected)];
+        differences
+            .iter_mut()
+            .for_each(|tree| tree.retain(|path, _| !self.was_edited_locally(path) && !is_deleted(path)));
+        self.require("equal trees", differences.iter().all(FileTree::is_empty), &differences)
     }
 
-    fn every_version_is_retrievable(&mut self) -> Result<(), String> {
+    /// Each version that a task wrote must be in the project, saved as a conflict copy or fetchable, unless a successor
+    /// replaced it.
+    fn check_every_version_is_retrievable(&mut self) -> Result<(), String> {
         let tasks = &self.scenario.tasks;
         let run = self.run;
-        let written = self.written.clone();
-        for (number, task) in tasks.iter().enumerate() {
-            for (path, node) in &written[number] {
+        let written_by_task = self.written_by_task.clone();
+        for (task_id, task) in tasks.iter().enumerate() {
+            for (path, node) in &written_by_task[task_id] {
                 let detail = (task.name(), path, node);
-                let now = run.project.get(path);
-                let mut writers = (0..tasks.len()).filter(|it| written[*it].contains_key(path));
-                let sharers: Vec<usize> = writers
+                let final_node = run.final_project.get(path);
+                let mut writers = (0..tasks.len()).filter(|writer| written_by_task[*writer].contains_key(path));
+                // Independent tasks that wrote equivalent contents to the same path without causing a conflict.
+                let concurrent_writers: Vec<usize> = writers
                     .clone()
                     .filter(|&other| {
-                        let is_alike = matches!(node, Node::Symlink(_)) || text(&written[other][path]) == text(node);
-                        is_alike
-                            && !self.scenario.are_ordered(number, other)
-                            && self.saved_as(&tasks[other], path).is_none()
+                        let has_same_contents = matches!(node, FileTreeNode::Symlink(_))
+                            || node_contents(&written_by_task[other][path]) == node_contents(node);
+                        has_same_contents
+                            && !self.scenario.are_ordered(task_id, other)
+                            && self.conflict_copy_path(&tasks[other], path).is_none()
                     })
                     .collect();
-                if CACHED.contains(&path.as_str()) {
-                    self.require("cached", now.is_none() && run.fetched(task).get(path) == Some(node), &detail)?;
-                } else if let Some(saved_as) = self.saved_as(task, path) {
-                    self.require("conflict", run.project.get(saved_as) == Some(node), &detail)?;
-                    self.require("complete set", minus(&written[number], &run.fetched(task)).is_empty(), &detail)?;
-                } else if writers.any(|later| {
-                    tasks[later].predecessors.contains(&number) && self.saved_as(&tasks[later], path).is_none()
+                if CACHE_FILES.contains(&path.as_str()) {
+                    self.require(
+                        "cached",
+                        final_node.is_none() && run.fetched_files(task).get(path) == Some(node),
+                        &detail,
+                    )?;
+                } else if let Some(copy_path) = self.conflict_copy_path(task, path) {
+                    self.require("conflict", run.final_project.get(copy_path) == Some(node), &detail)?;
+                    self.require(
+                        "complete set",
+                        difference(&written_by_task[task_id], &run.fetched_files(task)).is_empty(),
+                        &detail,
+                    )?;
+                } else if writers.any(|writer| {
+                    tasks[writer].predecessors.contains(&task_id)
+                        && self.conflict_copy_path(&tasks[writer], path).is_none()
                 }) {
-                    *self.counts.entry("newer version").or_default() += 1;
-                } else if !sharers.is_empty() {
-                    // A task that only touches a file sets its time, as in a local run.
-                    let kept_text = |it: usize| run.before(&tasks[it]).get(path).map(text) == Some(text(node));
-                    let is_only_touched = sharers.iter().all(|&other| {
-                        mode(node).is_some()
-                            && mode(node) == mode(&written[other][path])
-                            && (kept_text(number) || kept_text(other))
+                    *self.check_counts.entry("newer version").or_default() += 1;
+                } else if !concurrent_writers.is_empty() {
+                    // No warning is required if one of the tasks only touched the file, which just sets the mtime as in
+                    // a local run.
+                    let is_unchanged_by = |writer: usize| {
+                        run.task_start_tree(&tasks[writer]).get(path).map(node_contents) == Some(node_contents(node))
+                    };
+                    let is_only_touched = concurrent_writers.iter().all(|&other| {
+                        file_mode(node).is_some()
+                            && file_mode(node) == file_mode(&written_by_task[other][path])
+                            && (is_unchanged_by(task_id) || is_unchanged_by(other))
                     });
-                    self.require("shared", is_only_touched || self.is_mentioned("several tasks wrote", path), &detail)?;
+                    self.require(
+                        "shared",
+                        is_only_touched || self.has_warning_for("several tasks wrote", path),
+                        &detail,
+                    )?;
                 } else {
-                    let is_edited = self.is_edited(path) && now.is_some_and(|now| text(now).starts_with(text(node)));
-                    self.require("in place", now == Some(node) || is_edited, &detail)?;
+                    let has_local_append = self.was_edited_locally(path)
+                        && final_node
+                            .is_some_and(|final_node| node_contents(final_node).starts_with(node_contents(node)));
+                    self.require("in place", final_node == Some(node) || has_local_append, &detail)?;
                 }
             }
         }
         Ok(())
     }
 
-    fn nothing_local_is_destroyed(&mut self) -> Result<(), String> {
+    /// Local edits must survive. Each initial file must be in the project or a backup, unless a task received and
+    /// changed it.
+    fn check_local_files_survive(&mut self) -> Result<(), String> {
         let run = self.run;
         for (task, path) in self.scenario.tasks.iter().filter_map(|task| Some((task, task.local_edit?))) {
-            self.require("local edit", text(&run.project[path]).contains(&format!("edit {}", task.name())), path)?;
+            self.require(
+                "local edit",
+                node_contents(&run.final_project[path]).contains(&format!("edit {}", task.name())),
+                path,
+            )?;
         }
-        for (path, node) in &run.initial {
-            let is_in = |tree: &Tree| tree.get(path).is_some_and(|now| text(now).starts_with(text(node)));
-            let was_changed = run.sent.contains_key(path) && self.written.iter().any(|it| it.contains_key(path));
-            self.require("local file", was_changed || is_in(&run.project) || is_in(&run.replaced), path)?;
+        for (path, node) in &run.initial_project {
+            let is_preserved_in = |tree: &FileTree| {
+                tree.get(path).is_some_and(|final_node| node_contents(final_node).starts_with(node_contents(node)))
+            };
+            let was_changed = run.uploaded_files.contains_key(path)
+                && self.written_by_task.iter().any(|files| files.contains_key(path));
+            self.require(
+                "local file",
+                was_changed || is_preserved_in(&run.final_project) || is_preserved_in(&run.backups),
+                path,
+            )?;
         }
         Ok(())
     }
 
-    fn a_journal_stays_with_its_database(&mut self) -> Result<(), String> {
-        let [databases, journals] = DATABASE.map(|path| -> Vec<usize> {
-            let has_written =
-                |it: &usize| self.written[*it].get(path).is_some_and(|node| self.run.project.get(path) == Some(node));
-            (0..self.written.len()).filter(has_written).collect()
+    /// The final database and its write-ahead log must not come from independent tasks.
+    fn check_wal_matches_database(&mut self) -> Result<(), String> {
+        let [database_writers, wal_writers] = DATABASE_FILES.map(|path| -> Vec<usize> {
+            let wrote_final_version = |task_id: &usize| {
+                self.written_by_task[*task_id]
+                    .get(path)
+                    .is_some_and(|node| self.run.final_project.get(path) == Some(node))
+            };
+            (0..self.written_by_task.len()).filter(wrote_final_version).collect()
         });
-        let ([_, ..], [journal]) = (&databases[..], &journals[..]) else { return Ok(()) };
+        let ([_, ..], [wal_writer]) = (&database_writers[..], &wal_writers[..]) else { return Ok(()) };
         self.require(
             "journal",
-            databases.iter().any(|it| self.scenario.are_ordered(*it, *journal)),
-            (&databases, journal),
+            database_writers.iter().any(|database_writer| self.scenario.are_ordered(*database_writer, *wal_writer)),
+            (&database_writers, wal_writer),
         )
     }
 }
 
-fn text(node: &Node) -> &str {
+fn node_contents(node: &FileTreeNode) -> &str {
     match node {
-        Node::File { text, .. } | Node::Symlink(text) => text,
-        Node::Directory { .. } => "",
+        FileTreeNode::File { text, .. } | FileTreeNode::Symlink(text) => text,
+        FileTreeNode::Directory { .. } => "",
     }
 }
 
-fn mode(node: &Node) -> Option<u32> {
-    if let Node::File { mode, .. } = node { Some(*mode) } else { None }
+fn file_mode(node: &FileTreeNode) -> Option<u32> {
+    if let FileTreeNode::File { mode, .. } = node { Some(*mode) } else { None }
 }

@@ -1,118 +1,129 @@
-//! Runs a scenario with Titan, and parts of it with `sh` alone.
+//! Runs a scenario with titan, and runs subsets of its tasks with plain `sh` to get the expected results.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
 use serde_json::Value;
-use titan_tests::test_env::Desk;
+use titan_tests::test_env::TestEnv;
 
-use super::scenario::{Mode, Scenario, Task};
-use super::tree::{self, Tree};
+use super::scenario::{FileScenario, ScenarioMode, ScenarioTask};
+use super::tree::{self, FileTree};
 
-/// What can be observed after Titan has run a scenario.
-pub(super) struct Run<'a> {
-    desk: &'a Desk,
+/// The observable results of running a scenario with titan.
+pub(super) struct ScenarioRun<'a> {
+    env: &'a TestEnv,
     pub(super) stderr: String,
-    /// What the `titan fetch` command in the summary has printed.
-    fetch: Value,
+    /// The JSON output of the `titan fetch` command that titan suggested, or `null` if it suggested none.
+    fetch_report: Value,
     pub(super) summary: Value,
-    /// The project before and after.
-    pub(super) initial: Tree,
-    pub(super) project: Tree,
-    /// The part of the project that tasks should get.
-    pub(super) sent: Tree,
-    /// The directory that the summary names for replaced files.
-    pub(super) replaced: Tree,
+    /// The project before the batch started.
+    pub(super) initial_project: FileTree,
+    pub(super) final_project: FileTree,
+    /// The subset of the initial project that tasks should receive.
+    pub(super) uploaded_files: FileTree,
+    /// The previous versions of the local files that titan replaced.
+    pub(super) backups: FileTree,
 }
 
-fn sh(desk: &Desk, script: &str) {
-    let output = desk.line(script).output().unwrap();
+fn run_sh_checked(env: &TestEnv, script: &str) {
+    let output = env.sh_command(script).output().unwrap();
     assert!(output.status.success(), "{script}: {output:?}");
 }
 
-impl<'a> Run<'a> {
-    pub(super) fn new(desk: &'a Desk, scratch: &Path, scenario: &Scenario) -> Self {
-        let unsent =
+impl<'a> ScenarioRun<'a> {
+    /// Creates the project in the directory `p` and runs the batch. The directory `c` holds the batch file, the task
+    /// scripts and all snapshots.
+    pub(super) fn execute(env: &'a TestEnv, scratch_dir: &Path, scenario: &FileScenario) -> Self {
+        let remove_excluded_files =
             if scenario.is_synced { "git ls-files -zoi --exclude-standard | xargs -0 rm -f" } else { "rm .gitignore" };
-        let setup = &scenario.setup;
-        sh(
-            desk,
+        let setup_script = &scenario.setup_script;
+        run_sh_checked(
+            env,
             &format!(
-                "set -e; rm -rf p c; mkdir p c; cd p; {setup} cp -a . ../c/sent; cd ../c/sent; {unsent}; rm -rf .git"
+                "set -e; rm -rf p c; mkdir p c; cd p; {setup_script} cp -a . ../c/sent; cd ../c/sent; {remove_excluded_files}; rm -rf .git"
             ),
         );
-        desk.write("c/b.toml", format!("base = '../p'\n{}", scenario.batch_file));
-        for (number, task) in scenario.tasks.iter().enumerate() {
-            desk.write(&format!("c/{}.sh", task.name()), observed_script(task, scenario.mode == Mode::Resumed(number)));
+        env.write("c/b.toml", format!("base = '../p'\n{}", scenario.batch_file));
+        for (task_id, task) in scenario.tasks.iter().enumerate() {
+            env.write(
+                &format!("c/{}.sh", task.name()),
+                instrument_script(task, scenario.mode == ScenarioMode::Resumed(task_id)),
+            );
         }
-        let initial = tree::read(&desk.path("p"));
-        let titan =
-            |arguments: &str| desk.sh(&format!("cd c; CONTROL=$PWD TMPDIR={} $titan {arguments}", scratch.display()));
-        let outcome = match scenario.mode {
-            Mode::Local => titan("batch b.toml --json --local -j2"),
-            Mode::Hosts => titan("batch b.toml --json --cluster ../c.toml"),
-            Mode::Resumed(_) => {
-                titan("batch b.toml --json --local -j2").expect(1);
-                titan("resume --retry-failed --inputs old")
+        let initial_project = tree::read(&env.path("p"));
+        let run_titan =
+            |args: &str| env.run_sh(&format!("cd c; CONTROL=$PWD TMPDIR={} $titan {args}", scratch_dir.display()));
+        let output = match scenario.mode {
+            ScenarioMode::Local => run_titan("batch b.toml --json --local -j2"),
+            ScenarioMode::Hosts => run_titan("batch b.toml --json --cluster ../c.toml"),
+            ScenarioMode::Resumed(_) => {
+                run_titan("batch b.toml --json --local -j2").assert_exit_code(1);
+                run_titan("resume --retry-failed --inputs old")
             }
-            Mode::Detached => {
-                titan("batch b.toml --json --cluster ../c.toml --detach").expect(0);
-                titan("attach")
+            ScenarioMode::Detached => {
+                run_titan("batch b.toml --json --cluster ../c.toml --detach").assert_exit_code(0);
+                run_titan("attach")
             }
         };
-        assert_eq!(outcome.code, 0, "{scenario}\n{}", outcome.stderr);
-        let after = |text: &str| outcome.stderr.lines().find_map(|line| Some(line.split_once(text)?.1));
-        let fetch = after("download with: titan ").map(|it| titan(&format!("{it} --json")).expect(0).one_object());
+        assert_eq!(output.exit_code, 0, "{scenario}\n{}", output.stderr);
+        let stderr_text_after = |marker: &str| output.stderr.lines().find_map(|line| Some(line.split_once(marker)?.1));
+        let fetch_report = stderr_text_after("download with: titan ")
+            .map(|fetch_args| run_titan(&format!("{fetch_args} --json")).assert_exit_code(0).single_json_object());
         Self {
-            desk,
-            fetch: fetch.unwrap_or_default(),
-            summary: outcome.json().pop().unwrap(),
-            initial,
-            project: tree::read(&desk.path("p")),
-            sent: tree::read(&desk.path("c/sent")),
-            replaced: after("the previous versions are in ").map(|it| tree::read(Path::new(it))).unwrap_or_default(),
-            stderr: outcome.stderr,
+            env,
+            fetch_report: fetch_report.unwrap_or_default(),
+            summary: output.json_lines().pop().unwrap(),
+            initial_project,
+            final_project: tree::read(&env.path("p")),
+            uploaded_files: tree::read(&env.path("c/sent")),
+            backups: stderr_text_after("the previous versions are in ")
+                .map(|backup_dir| tree::read(Path::new(backup_dir)))
+                .unwrap_or_default(),
+            stderr: output.stderr,
         }
     }
 
-    /// Returns the directory in which a task has started.
-    pub(super) fn before(&self, task: &Task) -> Tree {
-        tree::read(&self.desk.path(&format!("c/{}.before", task.name())))
+    /// Returns the contents of a task's directory at the time the task started.
+    pub(super) fn task_start_tree(&self, task: &ScenarioTask) -> FileTree {
+        tree::read(&self.env.path(&format!("c/{}.before", task.name())))
     }
 
-    /// Returns the files and symlinks that a task has created or changed.
-    pub(super) fn written(&self, task: &Task) -> Tree {
-        let after = tree::read(&self.desk.path(&format!("c/{}.after", task.name())));
-        tree::without_directories(tree::minus(&after, &self.before(task)))
+    /// Returns the files and symlinks that a task created or changed.
+    pub(super) fn written_files(&self, task: &ScenarioTask) -> FileTree {
+        let end_tree = tree::read(&self.env.path(&format!("c/{}.after", task.name())));
+        tree::without_directories(tree::difference(&end_tree, &self.task_start_tree(task)))
     }
 
-    pub(super) fn fetched(&self, task: &Task) -> Tree {
-        let is_own = |it: &&Value| it["job"] == task.job && it["task"] == task.index;
-        let directory =
-            self.fetch["tasks"].as_array().and_then(|tasks| tasks.iter().find(is_own)?["directory"].as_str());
-        directory.map(|name| tree::read(&self.desk.path("c").join(name))).unwrap_or_default()
+    /// Returns the files that `titan fetch` downloaded for a task.
+    pub(super) fn fetched_files(&self, task: &ScenarioTask) -> FileTree {
+        let matches_task = |entry: &&Value| entry["job"] == task.job && entry["task"] == task.index;
+        let fetch_dir = self.fetch_report["tasks"]
+            .as_array()
+            .and_then(|tasks| tasks.iter().find(matches_task)?["directory"].as_str());
+        fetch_dir.map(|name| tree::read(&self.env.path("c").join(name))).unwrap_or_default()
     }
 
-    /// Runs tasks one after another in a plain directory, and returns that.
-    pub(super) fn sequential(&self, scenario: &Scenario, tasks: &BTreeSet<usize>) -> Tree {
-        let scripts: String = tasks.iter().map(|task| scenario.tasks[*task].script.as_str()).collect();
-        let _ = fs::remove_dir_all(self.desk.path("c/plain"));
-        sh(self.desk, &format!("cp -a c/sent c/plain && cd c/plain || exit\n{scripts}true"));
-        tree::read(&self.desk.path("c/plain"))
+    /// Runs tasks sequentially with `sh` in a copy of the uploaded files, and returns the resulting tree.
+    pub(super) fn run_sequentially(&self, scenario: &FileScenario, task_ids: &BTreeSet<usize>) -> FileTree {
+        let scripts: String = task_ids.iter().map(|task_id| scenario.tasks[*task_id].script.as_str()).collect();
+        let _ = fs::remove_dir_all(self.env.path("c/plain"));
+        run_sh_checked(self.env, &format!("cp -a c/sent c/plain && cd c/plain || exit\n{scripts}true"));
+        tree::read(&self.env.path("c/plain"))
     }
 }
 
-/// Wraps a task's script, so that it records its directory before and after, and edits the project in the user's place.
-fn observed_script(task: &Task, fails_at_first: bool) -> String {
+/// Wraps a task's script so that it snapshots its directory before and after running, and simulates the user's local
+/// edit.
+fn instrument_script(task: &ScenarioTask, fails_first_attempt: bool) -> String {
     let name = task.name();
     let script = &task.script;
-    let failure = if fails_at_first { "mkdir $CONTROL/failed && exit 1" } else { "" };
-    let edit = task
+    let fail_once = if fails_first_attempt { "mkdir $CONTROL/failed && exit 1" } else { "" };
+    let edit_project = task
         .local_edit
         .map(|file| format!("(cd $CONTROL/../p; mkdir -p \"$(dirname '{file}')\"; echo edit {name} >> '{file}')"))
         .unwrap_or_default();
     format!(
-        "exec 2> /dev/null\n{failure}\ncp -a . $CONTROL/{name}.before\n{edit}\n{script}cp -a . $CONTROL/{name}.after\n"
+        "exec 2> /dev/null\n{fail_once}\ncp -a . $CONTROL/{name}.before\n{edit_project}\n{script}cp -a . $CONTROL/{name}.after\n"
     )
 }

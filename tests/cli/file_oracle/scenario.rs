@@ -1,210 +1,242 @@
-//! What a seed stands for: a project, a DAG of shell scripts, local edits, and the way in which Titan is run.
+//! Generates a random scenario from a seed: a project, a DAG of shell scripts, local edits, and an execution mode.
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Write};
 
-use titan_random::Random;
+use titan_random::SeededRng;
 
-use super::tree::MAX_SET_TIME;
+use super::tree::MAX_EXPLICIT_MTIME;
 
 pub(super) const PYTHON: &str = "/usr/bin/python3";
-/// The files that may exist at the start, and that tasks work on. Git ignores `*.log` and `out/`.
+/// The files that tasks operate on. Any of them outside `w/new` may exist initially. Git ignores `*.log` and `out/`.
 const FILES: [&str; 10] =
     ["w/a", "w/b.txt", "w/c d", "w/sub/e", "w/sub/f", "w/g.log", "w/h.log", "w/out/i", "w/x.db", "w/new/j"];
-/// A cache and its files, which successors get but the project does not.
-pub(super) const CACHE: &str = "w/new/node_modules";
-pub(super) const CACHED: [&str; 2] = ["w/new/node_modules/k", "w/new/node_modules/l"];
-/// Paths through the project's symlinks, with the files that they lead to.
-const ALIASES: [(&str, &str); 2] = [("w/link", "w/a"), ("w/alias/e", "w/sub/e")];
-pub(super) const DATABASE: [&str; 2] = ["w/x.db", "w/x.db-wal"];
-const LATEST: &str = "w/latest";
-/// A directory that never has files.
-const EMPTY: &str = "w/empty";
+/// A cache directory. Its files are passed to successors, but not downloaded into the project.
+pub(super) const CACHE_DIR: &str = "w/new/node_modules";
+pub(super) const CACHE_FILES: [&str; 2] = ["w/new/node_modules/k", "w/new/node_modules/l"];
+/// Pairs of a path through one of the project's symlinks and the file that it resolves to.
+const SYMLINK_ALIASES: [(&str, &str); 2] = [("w/link", "w/a"), ("w/alias/e", "w/sub/e")];
+/// A database and its write-ahead log.
+pub(super) const DATABASE_FILES: [&str; 2] = ["w/x.db", "w/x.db-wal"];
+const LATEST_SYMLINK: &str = "w/latest";
+/// A directory that never contains files.
+const EMPTY_DIR: &str = "w/empty";
 
+/// How titan runs the batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Mode {
+pub(super) enum ScenarioMode {
     Local,
     Hosts,
-    /// This task fails at first, and another process resumes the batch.
+    /// The task with this ID fails on its first attempt, and `titan resume` finishes the batch.
     Resumed(usize),
     Detached,
 }
 
-pub(super) struct Scenario {
-    pub(super) mode: Mode,
-    /// False if the jobs declare the directory `w` as their shared input and their output.
+pub(super) struct FileScenario {
+    pub(super) mode: ScenarioMode,
+    /// Whether the jobs use `sync = true`. Otherwise they declare the directory `w` as their shared input and output.
     pub(super) is_synced: bool,
-    /// Creates the project.
-    pub(super) setup: String,
+    /// Shell script that creates the project.
+    pub(super) setup_script: String,
     pub(super) batch_file: String,
-    /// In an order in which they can run.
-    pub(super) tasks: Vec<Task>,
+    /// The tasks in topological order. A task's ID is its position in this list.
+    pub(super) tasks: Vec<ScenarioTask>,
 }
 
 #[derive(Default)]
-pub(super) struct Task {
+pub(super) struct ScenarioTask {
     pub(super) job: usize,
+    /// Position in the job's array, starting at 0.
     pub(super) index: usize,
+    /// IDs of all direct and transitive predecessors.
     pub(super) predecessors: BTreeSet<usize>,
     pub(super) script: String,
     pub(super) reads: BTreeSet<&'static str>,
     pub(super) writes: BTreeSet<&'static str>,
-    /// A file that the user appends to while this task runs.
+    /// A project file that the simulated user appends to while this task runs.
     pub(super) local_edit: Option<&'static str>,
 }
 
-impl Task {
+impl ScenarioTask {
     pub(super) fn name(&self) -> String {
         format!("j{}-{}", self.job, self.index + 1)
     }
 }
 
-impl Scenario {
-    pub(super) fn new(seed: u64) -> Self {
-        let random = &mut Random::new(seed);
-        let is_synced = random.chance(80);
-        // Tasks that conflict on declared outputs fail.
-        let allows_conflicts = is_synced && random.chance(55);
-        let keys = if is_synced { "sync = true" } else { "shared_inputs = ['w']\noutputs = ['w/*']" };
-        let mut scenario =
-            Self { mode: Mode::Local, is_synced, setup: setup(random), batch_file: String::new(), tasks: Vec::new() };
-        let files: Vec<&str> = (0..random.between(2, 8)).map(|_| random.pick(&FILES)).collect();
-        let with_caches = [&files[..], if is_synced && random.chance(40) { &CACHED } else { &[] }].concat();
-        let jobs = random.between(2, 4) as usize;
-        let width = random.between(1, 2) as usize;
-        for job in 0..jobs {
-            let after: Vec<(usize, bool)> =
-                (0..job).filter_map(|it| Some((it, random.pick(&[None, Some(false), Some(true)])?))).collect();
-            let written = after
+impl FileScenario {
+    pub(super) fn generate(seed: u64) -> Self {
+        let rng = &mut SeededRng::new(seed);
+        let is_synced = rng.percent_chance(80);
+        // A conflict on a declared output fails the task, so only synced scenarios may have conflicts.
+        let allows_conflicts = is_synced && rng.percent_chance(55);
+        let file_keys = if is_synced { "sync = true" } else { "shared_inputs = ['w']\noutputs = ['w/*']" };
+        let mut scenario = Self {
+            mode: ScenarioMode::Local,
+            is_synced,
+            setup_script: generate_setup_script(rng),
+            batch_file: String::new(),
+            tasks: Vec::new(),
+        };
+        let files: Vec<&str> = (0..rng.between(2, 8)).map(|_| rng.pick(&FILES)).collect();
+        let candidate_files =
+            [&files[..], if is_synced && rng.percent_chance(40) { &CACHE_FILES } else { &[] }].concat();
+        let job_count = rng.between(2, 4) as usize;
+        let tasks_per_job = rng.between(1, 2) as usize;
+        for job in 0..job_count {
+            let dependencies: Vec<(usize, bool)> = (0..job)
+                .filter_map(|earlier_job| Some((earlier_job, rng.pick(&[None, Some(false), Some(true)])?)))
+                .collect();
+            let after_entries = dependencies
                 .iter()
                 .map(|(job, each)| format!("{{ job = 'j{job}', each = {each} }}"))
                 .collect::<Vec<_>>()
                 .join(", ");
-            let table = format!("name = 'j{job}'\narray = {{ n = {{ range = [1, {width}] }} }}\nafter = [{written}]");
-            writeln!(scenario.batch_file, "[[job]]\n{table}\n{keys}\nshell = '. $CONTROL/j{job}-{{n}}.sh'").unwrap();
-            for index in 0..width {
-                let awaited =
-                    scenario.tasks.iter().enumerate().filter(|(_, it)| {
-                        after.iter().any(|&(job, each)| it.job == job && (!each || it.index == index))
-                    });
-                let predecessors =
-                    awaited.flat_map(|(number, it)| it.predecessors.iter().copied().chain([number])).collect();
-                let mut task = Task { job, index, predecessors, ..Task::default() };
-                for step in 0..random.between(1, 4) {
-                    let next = operation(random, &with_caches, &format!("{}.{step}", task.name()), is_synced);
-                    let mut independent =
-                        scenario.tasks.iter().enumerate().filter(|(it, _)| !task.predecessors.contains(it));
-                    if allows_conflicts || !independent.any(|(_, other)| interfere(&next, other)) {
-                        writeln!(task.script, "{}", next.script).unwrap();
-                        task.reads.extend(next.reads);
-                        task.writes.extend(next.writes);
+            let job_keys = format!(
+                "name = 'j{job}'\narray = {{ n = {{ range = [1, {tasks_per_job}] }} }}\nafter = [{after_entries}]"
+            );
+            writeln!(scenario.batch_file, "[[job]]\n{job_keys}\n{file_keys}\nshell = '. $CONTROL/j{job}-{{n}}.sh'")
+                .unwrap();
+            for index in 0..tasks_per_job {
+                let direct_predecessors = scenario.tasks.iter().enumerate().filter(|(_, other)| {
+                    dependencies.iter().any(|&(job, each)| other.job == job && (!each || other.index == index))
+                });
+                let predecessors = direct_predecessors
+                    .flat_map(|(task_id, predecessor)| predecessor.predecessors.iter().copied().chain([task_id]))
+                    .collect();
+                let mut task = ScenarioTask { job, index, predecessors, ..ScenarioTask::default() };
+                for step in 0..rng.between(1, 4) {
+                    let operation =
+                        generate_operation(rng, &candidate_files, &format!("{}.{step}", task.name()), is_synced);
+                    let mut independent_tasks =
+                        scenario.tasks.iter().enumerate().filter(|(other_id, _)| !task.predecessors.contains(other_id));
+                    if allows_conflicts || !independent_tasks.any(|(_, other)| tasks_conflict(&operation, other)) {
+                        writeln!(task.script, "{}", operation.script).unwrap();
+                        task.reads.extend(operation.reads);
+                        task.writes.extend(operation.writes);
                     }
                 }
                 scenario.tasks.push(task);
             }
         }
-        let last = scenario.tasks.len() as u64 - 1;
-        for _ in 0..random.pick(&[0, 0, 1, 2]) {
-            let during = random.between(0, last) as usize;
-            scenario.tasks[during].local_edit = Some(random.pick(&files));
+        let last_task_id = scenario.tasks.len() as u64 - 1;
+        for _ in 0..rng.pick(&[0, 0, 1, 2]) {
+            let task_id = rng.between(0, last_task_id) as usize;
+            scenario.tasks[task_id].local_edit = Some(rng.pick(&files));
         }
-        scenario.mode = match random.between(0, 19) {
-            0..=6 => Mode::Local,
-            7..=13 => Mode::Hosts,
-            14..=17 => Mode::Resumed(random.between(0, last) as usize),
-            _ => Mode::Detached,
+        scenario.mode = match rng.between(0, 19) {
+            0..=6 => ScenarioMode::Local,
+            7..=13 => ScenarioMode::Hosts,
+            14..=17 => ScenarioMode::Resumed(rng.between(0, last_task_id) as usize),
+            _ => ScenarioMode::Detached,
         };
         scenario
     }
 
-    pub(super) fn are_ordered(&self, one: usize, other: usize) -> bool {
-        one == other || self.tasks[one.max(other)].predecessors.contains(&one.min(other))
+    /// Returns `true` if the two tasks are the same, or if one is a predecessor of the other.
+    pub(super) fn are_ordered(&self, first: usize, second: usize) -> bool {
+        first == second || self.tasks[first.max(second)].predecessors.contains(&first.min(second))
     }
 
-    /// Returns true if the result of these tasks does not depend on the order of the independent ones.
-    pub(super) fn is_determinate(&self, tasks: &BTreeSet<usize>) -> bool {
-        let commute =
-            |one: usize, other: usize| self.are_ordered(one, other) || !interfere(&self.tasks[one], &self.tasks[other]);
-        tasks.iter().all(|one| tasks.iter().all(|other| commute(*one, *other)))
+    /// Returns `true` if the result of `tasks` is the same for every valid execution order.
+    pub(super) fn is_deterministic(&self, tasks: &BTreeSet<usize>) -> bool {
+        let commute = |first: usize, second: usize| {
+            self.are_ordered(first, second) || !tasks_conflict(&self.tasks[first], &self.tasks[second])
+        };
+        tasks.iter().all(|first| tasks.iter().all(|second| commute(*first, *second)))
     }
 }
 
-fn interfere(one: &Task, other: &Task) -> bool {
-    !(one.writes.is_disjoint(&other.writes)
-        && one.writes.is_disjoint(&other.reads)
-        && one.reads.is_disjoint(&other.writes))
+/// Returns `true` if either task writes a path that the other reads or writes.
+fn tasks_conflict(first: &ScenarioTask, second: &ScenarioTask) -> bool {
+    !(first.writes.is_disjoint(&second.writes)
+        && first.writes.is_disjoint(&second.reads)
+        && first.reads.is_disjoint(&second.writes))
 }
 
-fn setup(random: &mut Random) -> String {
+fn generate_setup_script(rng: &mut SeededRng) -> String {
     let mut script =
         "mkdir -p w/sub w/out; printf '*.log\\nout/\\n*.{txt,db}\\n' > .gitignore; ln -s a w/link; ln -s sub w/alias\n"
             .to_owned();
-    let mut tracked = ".gitignore".to_owned();
+    let mut tracked_files = ".gitignore".to_owned();
     for file in FILES.iter().filter(|file| !file.contains("new")) {
-        if random.chance(65) {
+        if rng.percent_chance(65) {
             writeln!(script, "echo 'initial {file}' > '{file}'").unwrap();
-            tracked.extend(random.chance(60).then(|| format!(" '{file}'")));
+            tracked_files.extend(rng.percent_chance(60).then(|| format!(" '{file}'")));
         }
     }
-    script.extend(random.chance(40).then(|| format!("mkdir {EMPTY}\n")));
-    script.extend(random.chance(40).then(|| format!("chmod {} w/sub\n", random.pick(&["700", "750"]))));
-    script + &format!("git init -q --template=; git add -f {tracked}\n")
+    script.extend(rng.percent_chance(40).then(|| format!("mkdir {EMPTY_DIR}\n")));
+    script.extend(rng.percent_chance(40).then(|| format!("chmod {} w/sub\n", rng.pick(&["700", "750"]))));
+    script + &format!("git init -q --template=; git add -f {tracked_files}\n")
 }
 
-/// Returns one line of a task's script. `tag` is unique, and so is the content that a line with it writes.
-fn operation(random: &mut Random, files: &[&'static str], tag: &str, is_synced: bool) -> Task {
-    let file = random.pick(files);
-    let other = random.pick(files);
-    let path = ALIASES.iter().find(|alias| alias.1 == file && random.chance(40)).map_or(file, |alias| alias.0);
-    let (script, reads, writes) = match random.between(0, 18) {
+/// Generates one line of a task's script, along with the paths that the line reads and writes. `tag` must be unique, so
+/// that file contents identify the operation that wrote them.
+fn generate_operation(rng: &mut SeededRng, files: &[&'static str], tag: &str, is_synced: bool) -> ScenarioTask {
+    let file = rng.pick(files);
+    let other_file = rng.pick(files);
+    let path =
+        SYMLINK_ALIASES.iter().find(|alias| alias.1 == file && rng.percent_chance(40)).map_or(file, |alias| alias.0);
+    let (script, reads, writes) = match rng.between(0, 18) {
         0 | 1 => (format!("echo {tag} > '{path}'"), vec![], vec![file]),
         2 | 3 => (format!("echo {tag} >> '{path}'"), vec![], vec![file]),
         4 => (format!("echo row >> '{path}'"), vec![], vec![file]),
         5 => (format!("sed -i 's/^/{tag} /' '{file}'"), vec![], vec![file]),
-        6 => (format!("text=$(cat '{other}'); echo \"{tag} read $text\" > '{path}'"), vec![other], vec![file]),
-        7 => (format!("mv '{other}' '{file}'"), vec![], vec![other, file]),
+        6 => {
+            (format!("text=$(cat '{other_file}'); echo \"{tag} read $text\" > '{path}'"), vec![other_file], vec![file])
+        }
+        7 => (format!("mv '{other_file}' '{file}'"), vec![], vec![other_file, file]),
         8 => {
-            let code = format!(
+            let python_code = format!(
                 "import mmap; f = open('{path}', 'r+b'); m = mmap.mmap(f.fileno(), 0); m[:4] = m[:1] + b'{}'",
                 tag.replace(['j', '-', '.'], "")
             );
-            // Only some file systems update the time.
-            let touch = format!("find -L '{path}' ! -newermt @{MAX_SET_TIME} -exec touch '{path}' ';'");
-            (format!("{PYTHON} -SE -c \"{code}\"; {touch}"), vec![], vec![file])
+            // Only some file systems update the mtime on an mmap write, so replace an explicit mtime with `touch`.
+            let update_mtime = format!("find -L '{path}' ! -newermt @{MAX_EXPLICIT_MTIME} -exec touch '{path}' ';'");
+            (format!("{PYTHON} -SE -c \"{python_code}\"; {update_mtime}"), vec![], vec![file])
         }
         9 => (
-            format!("echo {tag} >> '{file}'; chmod +x '{file}'; touch -d @{MAX_SET_TIME} '{file}'"),
+            format!("echo {tag} >> '{file}'; chmod +x '{file}'; touch -d @{MAX_EXPLICIT_MTIME} '{file}'"),
             vec![],
             vec![file],
         ),
-        10 => (format!("ln -sfn {tag} {LATEST}"), vec![], vec![LATEST]),
-        11 if is_synced => (format!("echo {tag} | tee {} >> {}", DATABASE[1], DATABASE[0]), vec![], DATABASE.into()),
-        12 | 13 => (format!("chmod {} '{path}'", random.pick(&["+x", "+x", "-x", "u+x"])), vec![], vec![file]),
-        14 => (format!("touch -c -d @{} '{path}'", random.between(1, MAX_SET_TIME as u64)), vec![], vec![file]),
-        15 => (format!("mkdir -p {EMPTY}/{}", random.pick(&["", "inner"])), vec![], vec![EMPTY]),
-        16 => (format!("rm -rf {EMPTY}/{}", random.pick(&["", "inner"])), vec![], vec![EMPTY]),
+        10 => (format!("ln -sfn {tag} {LATEST_SYMLINK}"), vec![], vec![LATEST_SYMLINK]),
+        11 if is_synced => {
+            (format!("echo {tag} | tee {} >> {}", DATABASE_FILES[1], DATABASE_FILES[0]), vec![], DATABASE_FILES.into())
+        }
+        12 | 13 => (format!("chmod {} '{path}'", rng.pick(&["+x", "+x", "-x", "u+x"])), vec![], vec![file]),
+        14 => (format!("touch -c -d @{} '{path}'", rng.between(1, MAX_EXPLICIT_MTIME as u64)), vec![], vec![file]),
+        15 => (format!("mkdir -p {EMPTY_DIR}/{}", rng.pick(&["", "inner"])), vec![], vec![EMPTY_DIR]),
+        16 => (format!("rm -rf {EMPTY_DIR}/{}", rng.pick(&["", "inner"])), vec![], vec![EMPTY_DIR]),
         17 => {
-            let directory = random.pick(&["w/sub", "w/out", EMPTY]);
-            (format!("chmod {} {directory}", random.pick(&["700", "o-rx", "g+rx"])), vec![], vec![directory])
+            let directory = rng.pick(&["w/sub", "w/out", EMPTY_DIR]);
+            (format!("chmod {} {directory}", rng.pick(&["700", "o-rx", "g+rx"])), vec![], vec![directory])
         }
         _ => (format!("rm -f '{file}'"), vec![], vec![file]),
     };
-    let new = writes.iter().filter(|it| it.contains("new"));
-    let directories: Vec<_> = new.map(|it| format!("mkdir -p {}; ", it.rsplit_once('/').unwrap().0)).collect();
-    Task {
-        script: directories.concat() + &script,
+    let paths_in_new_dir = writes.iter().filter(|path| path.contains("new"));
+    let mkdir_commands: Vec<_> =
+        paths_in_new_dir.map(|path| format!("mkdir -p {}; ", path.rsplit_once('/').unwrap().0)).collect();
+    ScenarioTask {
+        script: mkdir_commands.concat() + &script,
         reads: reads.into_iter().collect(),
         writes: writes.into_iter().collect(),
-        ..Task::default()
+        ..ScenarioTask::default()
     }
 }
 
-impl fmt::Display for Scenario {
+impl fmt::Display for FileScenario {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}, synced: {}\n{}", self.mode, self.is_synced, self.setup)?;
+        write!(f, "{:?}, synced: {}\n{}", self.mode, self.is_synced, self.setup_script)?;
         self.tasks.iter().try_for_each(|task| {
-            let after: Vec<String> = task.predecessors.iter().map(|it| self.tasks[*it].name()).collect();
-            write!(f, "# {} after {after:?}, local edit: {:?}\n{}", task.name(), task.local_edit, task.script)
+            let predecessor_names: Vec<String> =
+                task.predecessors.iter().map(|task_id| self.tasks[*task_id].name()).collect();
+            write!(
+                f,
+                "# {} after {predecessor_names:?}, local edit: {:?}\n{}",
+                task.name(),
+                task.local_edit,
+                task.script
+            )
         })
     }
 }

@@ -1,19 +1,21 @@
-//! The files, symlinks and directories below a directory.
+//! In-memory snapshots of directory trees.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-pub(super) const MAX_SET_TIME: i64 = 1_000_000_000;
+/// The latest mtime that a task sets explicitly, in seconds since the Unix epoch. Any later mtime comes from the system
+/// clock, so snapshots ignore it.
+pub(super) const MAX_EXPLICIT_MTIME: i64 = 1_000_000_000;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Node {
-    /// `set_time` is a modification time that a task has chosen.
+pub(super) enum FileTreeNode {
     File {
         text: String,
         mode: u32,
-        set_time: Option<i64>,
+        /// The modification time, if a task set it explicitly.
+        explicit_mtime: Option<i64>,
     },
     Symlink(String),
     Directory {
@@ -21,28 +23,29 @@ pub(super) enum Node {
     },
 }
 
-pub(super) type Tree = BTreeMap<String, Node>;
+/// All entries below a directory, keyed by relative path.
+pub(super) type FileTree = BTreeMap<String, FileTreeNode>;
 
-/// Reads a directory, without `.git`. A missing one is empty.
-pub(super) fn read(root: &Path) -> Tree {
-    let mut tree = Tree::new();
-    let mut directories = vec![root.to_owned()];
-    while let Some(directory) = directories.pop() {
-        for entry in fs::read_dir(directory).into_iter().flatten().map(Result::unwrap) {
+/// Reads a directory recursively, skipping `.git`. Returns an empty tree if the directory does not exist.
+pub(super) fn read(root: &Path) -> FileTree {
+    let mut tree = FileTree::new();
+    let mut pending_dirs = vec![root.to_owned()];
+    while let Some(dir) = pending_dirs.pop() {
+        for entry in fs::read_dir(dir).into_iter().flatten().map(Result::unwrap) {
             let path = entry.path();
             let metadata = entry.metadata().unwrap();
             let node = if entry.file_name() == ".git" {
                 continue;
             } else if metadata.is_dir() {
-                directories.push(path.clone());
-                Node::Directory { mode: metadata.mode() & 0o777 }
+                pending_dirs.push(path.clone());
+                FileTreeNode::Directory { mode: metadata.mode() & 0o777 }
             } else if metadata.is_symlink() {
-                Node::Symlink(fs::read_link(&path).unwrap().display().to_string())
+                FileTreeNode::Symlink(fs::read_link(&path).unwrap().display().to_string())
             } else {
-                Node::File {
+                FileTreeNode::File {
                     text: fs::read_to_string(&path).unwrap(),
                     mode: metadata.mode() & 0o777,
-                    set_time: Some(metadata.mtime()).filter(|time| *time <= MAX_SET_TIME),
+                    explicit_mtime: Some(metadata.mtime()).filter(|mtime| *mtime <= MAX_EXPLICIT_MTIME),
                 }
             };
             tree.insert(path.strip_prefix(root).unwrap().display().to_string(), node);
@@ -51,12 +54,12 @@ pub(super) fn read(root: &Path) -> Tree {
     tree
 }
 
-pub(super) fn without_directories(mut tree: Tree) -> Tree {
-    tree.retain(|_, node| !matches!(node, Node::Directory { .. }));
+pub(super) fn without_directories(mut tree: FileTree) -> FileTree {
+    tree.retain(|_, node| !matches!(node, FileTreeNode::Directory { .. }));
     tree
 }
 
-/// Returns what `tree` has and `other` does not have in the same form.
-pub(super) fn minus(tree: &Tree, other: &Tree) -> Tree {
+/// Returns the entries of `tree` that are missing or different in `other`.
+pub(super) fn difference(tree: &FileTree, other: &FileTree) -> FileTree {
     tree.clone().into_iter().filter(|(path, node)| other.get(path) != Some(node)).collect()
 }

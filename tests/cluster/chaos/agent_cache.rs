@@ -1,38 +1,39 @@
-//! Passes the installed programs from one run to the next, because their upload would take most of a run's CPU time.
+//! Reuses installed agents across runs, because uploading them would take most of a run's CPU time.
 
 use std::fs::{self, DirEntry};
 use std::path::Path;
 
 use tempfile::TempDir;
-use titan_tests::testbed::Host;
+use titan_tests::testbed::TestHost;
 
-/// A host's cache, relative to its home.
-const HOST_CACHE: &str = ".cache/titan";
+/// Titan's cache directory on a host, relative to the home directory.
+const HOST_CACHE_DIR: &str = ".cache/titan";
 
-/// Hard links to installed agents. Errors are ignored: titan uploads an agent that is missing.
+/// A directory of hard links to installed agents. Link errors are ignored, because titan uploads any missing agent.
 pub(super) struct AgentCache(TempDir);
 
 impl AgentCache {
     pub(super) fn new() -> Self {
-        // Hard links need the file system of the rigs.
+        // Hard links cannot cross file systems, so use the same one as the testbeds.
         Self(TempDir::with_prefix_in("chaos-", "/tmp").unwrap())
     }
 
-    /// Keeps the agents of a host on which nothing runs any more. A host that ran a daemon also has the whole program.
-    pub(super) fn save(&self, host: &Host) {
-        link_agents(&host.home_source().join(HOST_CACHE), self.0.path());
+    /// Saves the agents installed on `host`, which must be idle. If the host ran a daemon, this includes the full titan
+    /// executable.
+    pub(super) fn save(&self, host: &TestHost) {
+        hard_link_agents(&host.home_source().join(HOST_CACHE_DIR), self.0.path());
     }
 
-    /// Installs on a new host what earlier runs have saved.
-    pub(super) fn install(&self, host: &Host) {
-        host.exec_as_worker(&format!("umask 77; mkdir -p {HOST_CACHE}"));
-        link_agents(self.0.path(), &host.home_source().join(HOST_CACHE));
+    /// Installs the agents saved by earlier runs on a new host.
+    pub(super) fn install(&self, host: &TestHost) {
+        host.exec_as_worker(&format!("umask 77; mkdir -p {HOST_CACHE_DIR}"));
+        hard_link_agents(self.0.path(), &host.home_source().join(HOST_CACHE_DIR));
     }
 }
 
-fn link_agents(from: &Path, to: &Path) {
+fn hard_link_agents(source_dir: &Path, dest_dir: &Path) {
     let is_agent = |entry: &DirEntry| entry.file_name().to_string_lossy().starts_with("agent-");
-    for agent in fs::read_dir(from).into_iter().flatten().flatten().filter(is_agent) {
-        let _ = fs::hard_link(agent.path(), to.join(agent.file_name()));
+    for agent in fs::read_dir(source_dir).into_iter().flatten().flatten().filter(is_agent) {
+        let _ = fs::hard_link(agent.path(), dest_dir.join(agent.file_name()));
     }
 }

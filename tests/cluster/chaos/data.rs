@@ -1,74 +1,86 @@
-//! The data that flows through the tasks of a run: their input, their printed output and their output files.
+//! The data that flows through the tasks: their input, their stdout and their output files.
 //!
-//! Each task has its own line. It gets that line from its chunk or its input file, and copies it to all of its outputs.
+//! Each task has a unique line of text. The task reads that line from its input chunk or input file, and copies it to
+//! all of its outputs.
 
 use std::collections::BTreeSet;
 use std::fs;
 
-use titan_tests::scene::Scene;
+use titan_tests::test_cluster::TestCluster;
 
 use super::oracle::OutputFile;
-use super::schedule::{Files, Input, Schedule};
+use super::schedule::{ChaosSchedule, InputMode, OutputFileMode};
 
-/// The file with the lines of all tasks, which is split into chunks.
-pub(super) const LINES: &str = "in/all";
+/// The input file that contains the lines of all tasks. Titan splits it into one chunk per task.
+pub(super) const ALL_LINES_FILE: &str = "in/all";
 /// Width of the padding in each line. Results must take up space, or a full disk would go unnoticed.
-const PADDING: usize = 2_000;
+const PADDING_WIDTH: usize = 2_000;
 
-fn line(task: usize) -> String {
-    format!("task {task} {task:0PADDING$}\n")
+fn task_line(task: usize) -> String {
+    format!("task {task} {task:0PADDING_WIDTH$}\n")
 }
 
-pub(super) fn write_inputs(scene: &Scene, tasks: usize) {
-    scene.write(LINES, &(1..=tasks).map(line).collect::<String>());
-    for task in 1..=tasks {
-        scene.write(&format!("in/{task}"), &line(task));
+/// Writes [`ALL_LINES_FILE`] and one input file per task.
+pub(super) fn write_inputs(cluster: &TestCluster, task_count: usize) {
+    cluster.write(ALL_LINES_FILE, &(1..=task_count).map(task_line).collect::<String>());
+    for task in 1..=task_count {
+        cluster.write(&format!("in/{task}"), &task_line(task));
     }
 }
 
-/// The options of `titan map` that move the data.
-pub(super) fn options(schedule: &Schedule) -> Vec<&'static str> {
-    let input: &[&str] = match schedule.input {
-        Input::Values => &[],
-        Input::FileChunks => &["--pipepart", "-a", LINES, "--block=1k"],
-        Input::PipeChunks => &["--pipe", "-N1"],
+/// Returns the `titan map` arguments that configure the inputs and output files.
+pub(super) fn map_args(schedule: &ChaosSchedule) -> Vec<&'static str> {
+    let input_args: &[&str] = match schedule.input_mode {
+        InputMode::Values => &[],
+        InputMode::FileChunks => &["--pipepart", "-a", ALL_LINES_FILE, "--block=1k"],
+        InputMode::PipeChunks => &["--pipe", "-N1"],
     };
-    let files: &[&str] = match schedule.files {
-        Files::None => &[],
-        Files::Declared => &["-i", "in/{#}", "-o", "out.{#}.first", "-o", "out.{#}.last", "--speculate=off"],
-        Files::Synced => &["-i", "in/{#}", "--sync", "--exclude=in"],
+    let file_args: &[&str] = match schedule.file_mode {
+        OutputFileMode::None => &[],
+        OutputFileMode::Declared => &["-i", "in/{#}", "-o", "out.{#}.first", "-o", "out.{#}.last", "--speculate=off"],
+        OutputFileMode::Synced => &["-i", "in/{#}", "--sync", "--exclude=in"],
     };
-    [input, files].concat()
+    [input_args, file_args].concat()
 }
 
-/// The commands with which a task starts and ends. They use `$task` and `$host`, and fail the task if an input is wrong.
-pub(super) fn commands(schedule: &Schedule) -> [String; 2] {
-    let read = match schedule.input {
-        Input::Values => format!("line=$(printf 'task %s %0{PADDING}d' $task $task)"),
-        Input::FileChunks | Input::PipeChunks => r#"read line && ! read more && test -z "$more" || exit 3"#.to_owned(),
+/// Returns the shell commands that a task runs at its start and at its end. They expect `$task` and `$host` to be set,
+/// and fail the task if an input is wrong.
+pub(super) fn prologue_and_epilogue(schedule: &ChaosSchedule) -> [String; 2] {
+    let read_line = match schedule.input_mode {
+        InputMode::Values => format!("line=$(printf 'task %s %0{PADDING_WIDTH}d' $task $task)"),
+        InputMode::FileChunks | InputMode::PipeChunks => {
+            r#"read line && ! read more && test -z "$more" || exit 3"#.to_owned()
+        }
     };
-    let print = r#"echo "$line""#;
-    if schedule.files == Files::None {
-        return [read, print.to_owned()];
+    let print_line = r#"echo "$line""#;
+    if schedule.file_mode == OutputFileMode::None {
+        return [read_line, print_line.to_owned()];
     }
-    let write = |name| format!(r#"echo $host $$ "$line" >out.$task.{name}"#);
-    let compare = r#"read copy <in/$task && test "$copy" = "$line" || exit 4"#;
-    [format!("{read}; {compare}; {}", write("first")), format!("{}; {print}", write("last"))]
+    let write_file = |suffix| format!(r#"echo $host $$ "$line" >out.$task.{suffix}"#);
+    let check_input_file = r#"read copy <in/$task && test "$copy" = "$line" || exit 4"#;
+    [
+        format!("{read_line}; {check_input_file}; {}", write_file("first")),
+        format!("{}; {print_line}", write_file("last")),
+    ]
 }
 
-/// The tasks whose whole line is in this output.
-pub(super) fn printed(output: &str) -> BTreeSet<usize> {
-    let task_of = |text: &str| text.split(' ').nth(1)?.parse().ok().filter(|task| text == line(*task));
-    output.split_inclusive('\n').filter_map(task_of).collect()
+/// Returns the tasks whose complete line appears in `output`.
+pub(super) fn parse_printed_tasks(output: &str) -> BTreeSet<usize> {
+    let parse_task = |line: &str| line.split(' ').nth(1)?.parse().ok().filter(|task| line == task_line(*task));
+    output.split_inclusive('\n').filter_map(parse_task).collect()
 }
 
-/// The output files on the laptop, including any that Titan has saved under another name because of a conflict.
-pub(super) fn output_files(scene: &Scene) -> Vec<OutputFile> {
-    let read = |entry: fs::DirEntry| {
+/// Reads the output files on the client, including any that Titan saved under another name because of a conflict.
+pub(super) fn read_output_files(cluster: &TestCluster) -> Vec<OutputFile> {
+    let read_file = |entry: fs::DirEntry| {
         let task = entry.file_name().to_str()?.strip_prefix("out.")?.split('.').next()?.parse().ok()?;
         let text = fs::read_to_string(entry.path()).unwrap_or_default();
-        let writer = text.strip_suffix(&line(task)).and_then(|writer| writer.trim_end().split_once(' '));
-        Some(OutputFile { task, writer: writer.and_then(|(host, pid)| Some((host.to_owned(), pid.parse().ok()?))) })
+        let writer_fields =
+            text.strip_suffix(&task_line(task)).and_then(|writer_fields| writer_fields.trim_end().split_once(' '));
+        Some(OutputFile {
+            task,
+            writer: writer_fields.and_then(|(host, pid)| Some((host.to_owned(), pid.parse().ok()?))),
+        })
     };
-    fs::read_dir(scene.rig.laptop().work_dir()).unwrap().map(Result::unwrap).filter_map(read).collect()
+    fs::read_dir(cluster.testbed.client().work_dir()).unwrap().map(Result::unwrap).filter_map(read_file).collect()
 }

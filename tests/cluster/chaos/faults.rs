@@ -1,75 +1,78 @@
-//! Injects faults, and heals each on a thread of its own, so that a blocked titan command cannot prolong a fault.
+//! Injects and heals faults. Each fault is healed by its own thread, so that a blocked titan command cannot prolong it.
 
 use std::collections::BTreeMap;
 use std::thread::{self, Scope, ScopedJoinHandle};
 use std::time::Duration;
 
-use titan_tests::scene::daemons::SERVE;
-use titan_tests::testbed::{Host, Signal};
+use titan_tests::test_cluster::daemons::SERVE_PATTERN;
+use titan_tests::testbed::{Signal, TestHost};
 
 use super::oracle::Outage;
-use super::schedule::Fault;
+use super::schedule::HostFault;
 use super::tasks::now;
 
-/// The faults of a run. A host has at most one at a time.
-pub(super) struct Faults<'scope, 'env> {
+/// Tracks the faults of a run. Each host has at most one fault at a time.
+pub(super) struct FaultInjector<'scope, 'env> {
     scope: &'scope Scope<'scope, 'env>,
-    active: BTreeMap<&'env str, ScopedJoinHandle<'scope, Outage>>,
-    healed: Vec<Outage>,
+    /// The thread that heals the latest fault of each host, keyed by host name.
+    healers: BTreeMap<&'env str, ScopedJoinHandle<'scope, Outage>>,
+    /// The faults that are known to be healed.
+    outages: Vec<Outage>,
 }
 
-impl<'scope, 'env> Faults<'scope, 'env> {
+impl<'scope, 'env> FaultInjector<'scope, 'env> {
     pub(super) fn new(scope: &'scope Scope<'scope, 'env>) -> Self {
-        Self { scope, active: BTreeMap::new(), healed: Vec::new() }
+        Self { scope, healers: BTreeMap::new(), outages: Vec::new() }
     }
 
-    /// Waits until the host's previous fault is healed, and injects this one.
-    pub(super) fn inject(&mut self, host: &'env Host, fault: Fault, duration: Duration) {
-        self.healed.extend(self.active.remove(host.name()).map(join));
-        let from = now();
+    /// Waits until the host's previous fault is healed, then injects `fault` and schedules its healing after
+    /// `duration`.
+    pub(super) fn inject(&mut self, host: &'env TestHost, fault: HostFault, duration: Duration) {
+        self.outages.extend(self.healers.remove(host.name()).map(join_healer));
+        let start = now();
         match fault {
-            Fault::KillDaemon => drop(host.signal(SERVE, Signal::KILL)),
-            Fault::FreezeDaemon => drop(host.freeze(SERVE)),
-            Fault::Cut => host.cut(),
-            Fault::PowerOff => host.power_off(),
-            Fault::FillDisk => host.fill_state_disk(),
+            HostFault::KillDaemon => drop(host.signal_matching(SERVE_PATTERN, Signal::KILL)),
+            HostFault::FreezeDaemon => drop(host.freeze_matching(SERVE_PATTERN)),
+            HostFault::Partition => host.partition(),
+            HostFault::PowerOff => host.power_off(),
+            HostFault::FillDisk => host.fill_state_disk(),
         }
         let healer = self.scope.spawn(move || {
             thread::sleep(duration);
             match fault {
                 // The supervisor restarts the daemon.
-                Fault::KillDaemon => {}
-                Fault::FreezeDaemon => drop(host.thaw(SERVE)),
-                Fault::Cut => host.heal(),
-                Fault::PowerOff => host.power_on(),
-                Fault::FillDisk => host.free_state_disk(),
+                HostFault::KillDaemon => {}
+                HostFault::FreezeDaemon => drop(host.thaw_matching(SERVE_PATTERN)),
+                HostFault::Partition => host.heal_partition(),
+                HostFault::PowerOff => host.power_on(),
+                HostFault::FillDisk => host.free_state_disk(),
             }
-            Outage { host: host.name().to_owned(), fault, from, until: now() }
+            Outage { host: host.name().to_owned(), fault, start, end: now() }
         });
-        self.active.insert(host.name(), healer);
+        self.healers.insert(host.name(), healer);
     }
 
     /// Records a fault that the caller has injected and healed.
-    pub(super) fn record(&mut self, outage: Outage) {
-        self.healed.push(outage);
+    pub(super) fn record_outage(&mut self, outage: Outage) {
+        self.outages.push(outage);
     }
 
-    pub(super) fn are_healed(&self) -> bool {
-        self.active.values().all(ScopedJoinHandle::is_finished)
+    pub(super) fn all_healed(&self) -> bool {
+        self.healers.values().all(ScopedJoinHandle::is_finished)
     }
 
-    /// True if any fault has been injected so far.
-    pub(super) fn have_occurred(&self) -> bool {
-        !self.active.is_empty() || !self.healed.is_empty()
+    /// Returns `true` if any fault has been injected so far.
+    pub(super) fn any_injected(&self) -> bool {
+        !self.healers.is_empty() || !self.outages.is_empty()
     }
 
     /// Waits until all faults are healed, and returns every outage so far.
     pub(super) fn wait_until_healed(&mut self) -> &[Outage] {
-        self.healed.extend(std::mem::take(&mut self.active).into_values().map(join));
-        &self.healed
+        self.outages.extend(std::mem::take(&mut self.healers).into_values().map(join_healer));
+        &self.outages
     }
 }
 
-fn join(healer: ScopedJoinHandle<'_, Outage>) -> Outage {
-    healer.join().expect("the fault can be healed")
+fn join_healer(healer: ScopedJoinHandle<'_, Outage>) -> Outage {
+    healer.join().expect("failed to heal a fault")
 }

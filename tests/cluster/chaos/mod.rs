@@ -1,13 +1,16 @@
-//! The chaos test: the real program over sshd, under seeded schedules of user actions and faults.
+//! The chaos test, which runs titan over real SSH under seeded schedules of user actions and faults.
 //!
-//! `TITAN_CHAOS_SEEDS=FROM..TO` selects the seeds, and `TITAN_CHAOS_JOBS` the number of parallel runs. A seed fixes the
-//! schedule but not the timing of the processes, so a failure may need several runs to show again.
+//! `TITAN_CHAOS_SEEDS=FROM..TO` selects the seeds, and `TITAN_CHAOS_JOBS` sets the number of parallel runs. A seed
+//! determines the schedule but not the timing of the processes, so a failure may take several runs to reproduce.
 //!
-//! # Layout
-//! - [`schedule`]: what a seed stands for. [`runner`]: carries a schedule out. [`faults`]: injects and heals faults.
-//! - [`user`]: the titan commands of a run. [`tasks`]: the script of the tasks, and the files that it shares with the test.
-//! - [`data`]: the chunks, input files and outputs of the tasks.
-//! - [`oracle`]: judges a run. [`agent_cache`]: saves each run the upload of the agent.
+//! - [`schedule`]: generates a schedule from a seed.
+//! - [`runner`]: executes a schedule.
+//! - [`faults`]: injects and heals faults.
+//! - [`user`]: runs titan commands as a user would.
+//! - [`tasks`]: the task script, and the files through which the test controls and observes the tasks.
+//! - [`data`]: the inputs and outputs of the tasks.
+//! - [`oracle`]: checks a finished run against Titan's guarantees.
+//! - [`agent_cache`]: avoids uploading the agent in every run.
 
 mod agent_cache;
 mod data;
@@ -23,55 +26,58 @@ use std::sync::Mutex;
 use std::time::Instant;
 use std::{env, thread};
 
-use titan_tests::testbed::skipped;
+use titan_tests::testbed::should_skip;
 
 use agent_cache::AgentCache;
-use schedule::Schedule;
+use schedule::ChaosSchedule;
 
 const DEFAULT_SEEDS: Range<u64> = 0..2;
-const DEFAULT_JOBS: usize = 4;
+const DEFAULT_JOB_COUNT: usize = 4;
 /// Maximum number of failures that are reported in full.
-const MAX_REPORTS: usize = 5;
+const MAX_FAILURE_REPORTS: usize = 5;
 
-fn seeds() -> Range<u64> {
-    let Ok(text) = env::var("TITAN_CHAOS_SEEDS") else { return DEFAULT_SEEDS };
-    let range = text.split_once("..").and_then(|(from, to)| Some(from.parse().ok()?..to.parse().ok()?));
+fn seeds_from_env() -> Range<u64> {
+    let Ok(value) = env::var("TITAN_CHAOS_SEEDS") else { return DEFAULT_SEEDS };
+    let range = value.split_once("..").and_then(|(start, end)| Some(start.parse().ok()?..end.parse().ok()?));
     range.filter(|range| !range.is_empty()).expect("TITAN_CHAOS_SEEDS must be FROM..TO, such as 0..100")
 }
 
-fn jobs() -> usize {
-    let Ok(text) = env::var("TITAN_CHAOS_JOBS") else { return DEFAULT_JOBS };
-    text.parse().ok().filter(|jobs| *jobs > 0).expect("TITAN_CHAOS_JOBS must be a positive number")
+fn job_count_from_env() -> usize {
+    let Ok(value) = env::var("TITAN_CHAOS_JOBS") else { return DEFAULT_JOB_COUNT };
+    value.parse().ok().filter(|count| *count > 0).expect("TITAN_CHAOS_JOBS must be a positive number")
 }
 
 #[test]
-fn no_schedule_violates_a_guarantee() {
-    if skipped() {
+fn random_schedules_preserve_guarantees() {
+    if should_skip() {
         return;
     }
-    let seeds = Mutex::new(seeds());
-    let agents = AgentCache::new();
+    let seeds = Mutex::new(seeds_from_env());
+    let agent_cache = AgentCache::new();
     let failures = Mutex::new(Vec::new());
     let next_seed = || seeds.lock().unwrap().next();
     thread::scope(|scope| {
-        for _ in 0..jobs() {
+        for _ in 0..job_count_from_env() {
             scope.spawn(|| {
                 while let Some(seed) = next_seed() {
                     let started = Instant::now();
-                    let schedule = Schedule::generate(seed);
-                    let result = runner::run(&schedule, &agents);
-                    let verdict = if result.is_ok() { "passed" } else { "FAILED" };
-                    let Schedule { input, files, .. } = schedule;
-                    println!("chaos seed {seed} ({input:?}, files: {files:?}): {verdict} in {:.1?}", started.elapsed());
+                    let schedule = ChaosSchedule::generate(seed);
+                    let result = runner::run_schedule(&schedule, &agent_cache);
+                    let status = if result.is_ok() { "passed" } else { "FAILED" };
+                    let ChaosSchedule { input_mode, file_mode, .. } = schedule;
+                    println!(
+                        "chaos seed {seed} ({input_mode:?}, files: {file_mode:?}): {status} in {:.1?}",
+                        started.elapsed()
+                    );
                     failures.lock().unwrap().extend(result.err().map(|report| (seed, report)));
                 }
             });
         }
     });
     let failures = failures.into_inner().unwrap();
-    for (seed, report) in failures.iter().take(MAX_REPORTS) {
+    for (seed, report) in failures.iter().take(MAX_FAILURE_REPORTS) {
         println!("=== chaos seed {seed} (repeat with TITAN_CHAOS_SEEDS={seed}..{})\n{report}", seed + 1);
     }
-    let failed: Vec<u64> = failures.iter().map(|(seed, _)| *seed).collect();
-    assert!(failed.is_empty(), "these seeds failed: {failed:?}");
+    let failed_seeds: Vec<u64> = failures.iter().map(|(seed, _)| *seed).collect();
+    assert!(failed_seeds.is_empty(), "these seeds failed: {failed_seeds:?}");
 }

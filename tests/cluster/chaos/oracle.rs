@@ -1,21 +1,22 @@
-//! Judges a run by what its tasks recorded and what the test did. This is a pure function of that history.
+//! Checks a finished run against Titan's guarantees. The check is a pure function of the run's history: the events that
+//! the tasks logged and the actions that the test performed.
 
 use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
-use super::schedule::Fault;
+use super::schedule::HostFault;
 
-/// The lease of every run.
+/// The agent lease that every run uses.
 pub(super) const LEASE: Duration = Duration::from_secs(60);
-/// Maximum time from an acknowledged cancel to the last start of a task.
-const CANCEL_DELAY: Duration = Duration::from_secs(1);
-/// Time after an outage in which a host may not have heard of a cancel yet.
-const RECONNECT_DELAY: Duration = Duration::from_secs(10);
+/// How long tasks may still start after titan has acknowledged a cancel, pause or drain request.
+const MAX_REQUEST_DELAY: Duration = Duration::from_secs(1);
+/// How long after an outage a host may still be unaware of a cancel, pause or drain request.
+const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(10);
 
-/// A line that a task wrote: `start|end TASK HOST PID UPTIME`.
+/// The start or end of an attempt, which the task logs as `start|end TASK HOST PID UPTIME`.
 #[derive(Clone, Debug)]
-pub(super) struct Record {
+pub(super) struct TaskEvent {
     pub(super) is_start: bool,
     pub(super) task: usize,
     pub(super) host: String,
@@ -23,11 +24,11 @@ pub(super) struct Record {
     pub(super) time: Duration,
 }
 
-/// An output file that the user got.
+/// An output file that was downloaded to the client.
 #[derive(Clone, Debug)]
 pub(super) struct OutputFile {
     pub(super) task: usize,
-    /// The host and pid of the attempt that wrote it. `None` if its content is wrong.
+    /// The host and PID of the attempt that wrote the file, or `None` if the file's contents are wrong.
     pub(super) writer: Option<(String, u32)>,
 }
 
@@ -35,81 +36,87 @@ pub(super) struct OutputFile {
 #[derive(Clone, Debug)]
 pub(super) struct Outage {
     pub(super) host: String,
-    pub(super) fault: Fault,
-    pub(super) from: Duration,
-    pub(super) until: Duration,
+    pub(super) fault: HostFault,
+    pub(super) start: Duration,
+    pub(super) end: Duration,
 }
 
-/// A cancel that titan acknowledged.
+/// A request to cancel the batch that titan acknowledged.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Cancel {
+pub(super) struct AcknowledgedCancel {
     /// When `titan cancel` returned.
     pub(super) time: Duration,
-    /// The number of COMPLETED tasks that it reported.
-    pub(super) completed: usize,
+    /// The number of COMPLETED tasks that `titan cancel` reported.
+    pub(super) completed_count: usize,
 }
 
-/// A period from an acknowledged pause, or drain of a host, until the request that ended it.
+/// A period during which the batch was paused or a host was drained. It starts when titan acknowledges the request, and
+/// ends just before the test sends the request that reverts it.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Hold {
+pub(super) struct PausePeriod {
+    /// The drained host, or `None` if the entire batch was paused.
     pub(super) host: Option<&'static str>,
-    pub(super) from: Duration,
-    pub(super) until: Duration,
+    pub(super) start: Duration,
+    pub(super) end: Duration,
 }
 
-/// Everything that is known about a finished run.
+/// The observations from a finished run.
 #[derive(Clone, Debug, Default)]
-pub(super) struct History {
-    /// The number of tasks. Their values count from 1.
-    pub(super) tasks: usize,
-    /// In order of time.
-    pub(super) records: Vec<Record>,
+pub(super) struct RunHistory {
+    /// The number of tasks. Tasks are numbered from 1.
+    pub(super) task_count: usize,
+    /// The events of all tasks, sorted by time.
+    pub(super) events: Vec<TaskEvent>,
     pub(super) outages: Vec<Outage>,
-    pub(super) cancel: Option<Cancel>,
-    pub(super) holds: Vec<Hold>,
-    /// A task that was cancelled before it could end.
+    pub(super) cancel: Option<AcknowledgedCancel>,
+    pub(super) pauses: Vec<PausePeriod>,
+    /// The task that the test cancelled before it could finish, if any.
     pub(super) cancelled_task: Option<usize>,
     /// The final state of the batch, according to titan.
-    pub(super) state: String,
-    /// The tasks that titan calls COMPLETED.
-    pub(super) completed: BTreeSet<usize>,
-    /// The tasks whose output the user got.
-    pub(super) printed: BTreeSet<usize>,
-    /// `None` if the tasks write no files. Otherwise each writes one at its start and one at its end.
-    pub(super) files: Option<Vec<OutputFile>>,
-    pub(super) remaining_processes: Vec<String>,
+    pub(super) final_state: String,
+    /// The tasks that titan reports as COMPLETED.
+    pub(super) completed_tasks: BTreeSet<usize>,
+    /// The tasks whose stdout the user received.
+    pub(super) printed_tasks: BTreeSet<usize>,
+    /// The output files, or `None` if the tasks write none. Each task writes one file at its start and one at its end.
+    pub(super) output_files: Option<Vec<OutputFile>>,
+    pub(super) leftover_processes: Vec<String>,
 }
 
+/// A way in which a run broke a guarantee. The `usize` fields are task numbers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Violation {
+pub(super) enum GuaranteeViolation {
     WrongState(String),
-    NeverEnded(usize),
-    OutputMissing(usize),
-    /// A completed task does not have exactly its two files, whole and from one attempt that ran to its end.
-    WrongFiles(usize),
+    NeverFinished(usize),
+    MissingOutput(usize),
+    /// A completed task does not have exactly two intact files that come from the same finished attempt.
+    WrongOutputFiles(usize),
+    /// A task has output files although it is not COMPLETED.
     FilesWithoutCompletion(usize),
-    Overlapped(usize),
-    Repeated(usize),
+    /// Two attempts of a task ran at the same time.
+    OverlappingAttempts(usize),
+    /// A task started again although the host of its previous attempt did not fail.
+    UnjustifiedRetry(usize),
     StartedAfterCancel(usize),
-    StartedDuringHold(usize),
+    StartedDuringPause(usize),
     CompletedAfterCancel(usize),
     /// Fewer results were downloaded than `titan cancel` reported.
     ResultsLostAfterCancel,
-    ProcessRemains(String),
+    LeftoverProcess(String),
 }
 
-/// Returns every violation of a guarantee.
-pub(super) fn check(history: &History) -> Vec<Violation> {
+/// Returns all violations in `history`.
+pub(super) fn check(history: &RunHistory) -> Vec<GuaranteeViolation> {
     let mut violations = Vec::new();
-    let expected = match (history.cancel, history.cancelled_task) {
+    let expected_state = match (history.cancel, history.cancelled_task) {
         (Some(_), _) => "CANCELLED",
         (None, Some(_)) => "FAILED",
         (None, None) => "COMPLETED",
     };
-    if history.state != expected {
-        violations.push(Violation::WrongState(history.state.clone()));
+    if history.final_state != expected_state {
+        violations.push(GuaranteeViolation::WrongState(history.final_state.clone()));
     }
-    for task in 1..=history.tasks {
+    for task in 1..=history.task_count {
         violations.extend(check_result(history, task));
         violations.extend(check_files(history, task));
         violations.extend(check_attempts(history, task));
@@ -117,107 +124,118 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
     if let Some(cancel) = history.cancel {
         violations.extend(check_cancel(history, cancel));
     }
-    for Hold { host, from, until } in &history.holds {
-        let held = history
-            .starts_after(*from)
-            .filter(|start| start.time < *until && host.is_none_or(|host| start.host == host));
-        violations.extend(held.map(|start| Violation::StartedDuringHold(start.task)));
+    for pause in &history.pauses {
+        let forbidden_starts = history
+            .starts_after_request(pause.start)
+            .filter(|event| event.time < pause.end && pause.host.is_none_or(|host| event.host == host));
+        violations.extend(forbidden_starts.map(|event| GuaranteeViolation::StartedDuringPause(event.task)));
     }
-    violations.extend(history.remaining_processes.iter().cloned().map(Violation::ProcessRemains));
+    violations.extend(history.leftover_processes.iter().cloned().map(GuaranteeViolation::LeftoverProcess));
     violations
 }
 
-fn check_result(history: &History, task: usize) -> Option<Violation> {
+fn check_result(history: &RunHistory, task: usize) -> Option<GuaranteeViolation> {
     if history.cancelled_task == Some(task) {
-        return history.completed.contains(&task).then_some(Violation::CompletedAfterCancel(task));
+        return history.completed_tasks.contains(&task).then_some(GuaranteeViolation::CompletedAfterCancel(task));
     }
-    if history.cancel.is_some() && !history.completed.contains(&task) {
+    if history.cancel.is_some() && !history.completed_tasks.contains(&task) {
         return None;
     }
-    if !history.records.iter().any(|record| record.task == task && !record.is_start) {
-        return Some(Violation::NeverEnded(task));
+    if !history.events.iter().any(|event| event.task == task && !event.is_start) {
+        return Some(GuaranteeViolation::NeverFinished(task));
     }
-    (!history.printed.contains(&task)).then_some(Violation::OutputMissing(task))
+    (!history.printed_tasks.contains(&task)).then_some(GuaranteeViolation::MissingOutput(task))
 }
 
-fn check_files(history: &History, task: usize) -> Option<Violation> {
-    let files: Vec<&OutputFile> = history.files.as_ref()?.iter().filter(|file| file.task == task).collect();
-    if !history.completed.contains(&task) {
-        return (!files.is_empty()).then_some(Violation::FilesWithoutCompletion(task));
+fn check_files(history: &RunHistory, task: usize) -> Option<GuaranteeViolation> {
+    let files: Vec<&OutputFile> = history.output_files.as_ref()?.iter().filter(|file| file.task == task).collect();
+    if !history.completed_tasks.contains(&task) {
+        return (!files.is_empty()).then_some(GuaranteeViolation::FilesWithoutCompletion(task));
     }
-    let mut ends = history.records.iter().filter(|record| record.task == task && !record.is_start);
-    let wrote_all = |end: &Record| files.iter().all(|file| file.writer == Some((end.host.clone(), end.pid)));
-    (files.len() != 2 || !ends.any(wrote_all)).then_some(Violation::WrongFiles(task))
+    let mut ends = history.events.iter().filter(|event| event.task == task && !event.is_start);
+    let wrote_all_files = |end: &TaskEvent| files.iter().all(|file| file.writer == Some((end.host.clone(), end.pid)));
+    (files.len() != 2 || !ends.any(wrote_all_files)).then_some(GuaranteeViolation::WrongOutputFiles(task))
 }
 
-fn check_attempts(history: &History, task: usize) -> Option<Violation> {
-    let (starts, ends): (Vec<&Record>, Vec<&Record>) =
-        history.records.iter().filter(|record| record.task == task).partition(|record| record.is_start);
+fn check_attempts(history: &RunHistory, task: usize) -> Option<GuaranteeViolation> {
+    let (starts, ends): (Vec<&TaskEvent>, Vec<&TaskEvent>) =
+        history.events.iter().filter(|event| event.task == task).partition(|event| event.is_start);
     starts.windows(2).find_map(|pair| {
         let earlier = pair[0];
         let later = pair[1];
-        // A rebooted host reuses pids, so the later attempt can have the same host and pid.
-        let is_same = |a: &Record, b: &Record| (&a.host, a.pid) == (&b.host, b.pid);
-        let overlaps = |end: &&Record| is_same(end, earlier) && !is_same(end, later) && end.time > later.time;
-        let is_excuse = |outage: &Outage| {
+        // A rebooted host reuses PIDs, so the later attempt can have the same host and PID as the earlier one.
+        let is_same_process = |a: &TaskEvent, b: &TaskEvent| (&a.host, a.pid) == (&b.host, b.pid);
+        let is_overlapping_end =
+            |end: &&TaskEvent| is_same_process(end, earlier) && !is_same_process(end, later) && end.time > later.time;
+        let justifies_retry = |outage: &Outage| {
             outage.host == earlier.host
-                && outage.is_host_failure()
-                && outage.from <= later.time
-                && outage.until >= earlier.time
+                && outage.may_lose_tasks()
+                && outage.start <= later.time
+                && outage.end >= earlier.time
         };
-        if ends.iter().any(overlaps) {
-            return Some(Violation::Overlapped(task));
+        if ends.iter().any(is_overlapping_end) {
+            return Some(GuaranteeViolation::OverlappingAttempts(task));
         }
-        (!history.outages.iter().any(is_excuse)).then_some(Violation::Repeated(task))
+        (!history.outages.iter().any(justifies_retry)).then_some(GuaranteeViolation::UnjustifiedRetry(task))
     })
 }
 
-fn check_cancel(history: &History, cancel: Cancel) -> Vec<Violation> {
-    let late = history.starts_after(cancel.time).map(|record| Violation::StartedAfterCancel(record.task));
-    late.chain((history.printed.len() < cancel.completed).then_some(Violation::ResultsLostAfterCancel)).collect()
+fn check_cancel(history: &RunHistory, cancel: AcknowledgedCancel) -> Vec<GuaranteeViolation> {
+    let late_starts =
+        history.starts_after_request(cancel.time).map(|event| GuaranteeViolation::StartedAfterCancel(event.task));
+    late_starts
+        .chain(
+            (history.printed_tasks.len() < cancel.completed_count)
+                .then_some(GuaranteeViolation::ResultsLostAfterCancel),
+        )
+        .collect()
 }
 
-impl History {
-    /// Returns the starts on hosts that must have heard of a request that was acknowledged at that time.
-    fn starts_after(&self, time: Duration) -> impl Iterator<Item = &Record> {
-        let was_unreachable = |record: &Record| {
-            let covers = |outage: &Outage| outage.from <= record.time && record.time <= outage.until + RECONNECT_DELAY;
-            self.outages.iter().any(|outage| outage.host == record.host && covers(outage))
+impl RunHistory {
+    /// Returns the start events that a request acknowledged at `ack_time` should have prevented. Hosts are exempt
+    /// during an outage and while they reconnect.
+    fn starts_after_request(&self, ack_time: Duration) -> impl Iterator<Item = &TaskEvent> {
+        let was_unreachable = |event: &TaskEvent| {
+            let covers_event =
+                |outage: &Outage| outage.start <= event.time && event.time <= outage.end + MAX_RECONNECT_DELAY;
+            self.outages.iter().any(|outage| outage.host == event.host && covers_event(outage))
         };
-        self.records.iter().filter(move |it| it.is_start && it.time > time + CANCEL_DELAY && !was_unreachable(it))
+        self.events
+            .iter()
+            .filter(move |event| event.is_start && event.time > ack_time + MAX_REQUEST_DELAY && !was_unreachable(event))
     }
 }
 
 impl Outage {
-    /// True if the host may have lost tasks or their results.
-    fn is_host_failure(&self) -> bool {
+    /// Returns `true` if the outage may have caused the host to lose tasks or their results.
+    fn may_lose_tasks(&self) -> bool {
         match self.fault {
-            Fault::PowerOff | Fault::FillDisk => true,
-            Fault::Cut | Fault::FreezeDaemon => self.until - self.from >= LEASE,
-            Fault::KillDaemon => false,
+            HostFault::PowerOff | HostFault::FillDisk => true,
+            HostFault::Partition | HostFault::FreezeDaemon => self.end - self.start >= LEASE,
+            HostFault::KillDaemon => false,
         }
     }
 }
 
-impl Record {
+impl TaskEvent {
     pub(super) fn parse(line: &str) -> Option<Self> {
         let fields: Vec<&str> = line.split_whitespace().collect();
-        let [event @ ("start" | "end"), task, host, pid, uptime] = fields[..] else { return None };
+        let [kind @ ("start" | "end"), task, host, pid, uptime] = fields[..] else { return None };
         let task = task.parse().ok()?;
         let pid = pid.parse().ok()?;
         let time = parse_uptime(uptime)?;
-        Some(Self { is_start: event == "start", task, host: host.to_owned(), pid, time })
+        Some(Self { is_start: kind == "start", task, host: host.to_owned(), pid, time })
     }
 }
 
-impl fmt::Display for Record {
+impl fmt::Display for TaskEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let event = if self.is_start { "start" } else { "end" };
-        write!(f, "{event} {} {} {} {:.2}", self.task, self.host, self.pid, self.time.as_secs_f64())
+        let kind = if self.is_start { "start" } else { "end" };
+        write!(f, "{kind} {} {} {} {:.2}", self.task, self.host, self.pid, self.time.as_secs_f64())
     }
 }
 
-/// Parses a number of seconds.
+/// Parses an uptime given in fractional seconds.
 pub(super) fn parse_uptime(text: &str) -> Option<Duration> {
     Duration::try_from_secs_f64(text.parse().ok()?).ok()
 }
@@ -225,113 +243,138 @@ pub(super) fn parse_uptime(text: &str) -> Option<Duration> {
 mod tests {
     use super::*;
 
-    /// The history of a completed batch of one task.
-    fn history(records: &str) -> History {
-        History {
-            tasks: 1,
-            records: records.split(',').map(|line| Record::parse(line).unwrap()).collect(),
-            state: "COMPLETED".to_owned(),
-            completed: [1].into(),
-            printed: [1].into(),
-            ..History::default()
+    /// Returns the history of a completed batch with one task. `events` is a comma-separated list of [`TaskEvent`]
+    /// lines.
+    fn completed_history(events: &str) -> RunHistory {
+        RunHistory {
+            task_count: 1,
+            events: events.split(',').map(|line| TaskEvent::parse(line).unwrap()).collect(),
+            final_state: "COMPLETED".to_owned(),
+            completed_tasks: [1].into(),
+            printed_tasks: [1].into(),
+            ..RunHistory::default()
         }
     }
 
-    fn with_outage(history: &History, host: &str, fault: Fault, [from, until]: [u64; 2]) -> History {
-        let from = Duration::from_secs(from);
-        let until = Duration::from_secs(until);
-        History { outages: vec![Outage { host: host.to_owned(), fault, from, until }], ..history.clone() }
+    fn with_outage(history: &RunHistory, host: &str, fault: HostFault, [start_secs, end_secs]: [u64; 2]) -> RunHistory {
+        let start = Duration::from_secs(start_secs);
+        let end = Duration::from_secs(end_secs);
+        RunHistory { outages: vec![Outage { host: host.to_owned(), fault, start, end }], ..history.clone() }
     }
 
     #[test]
-    fn a_clean_history_has_no_violation() {
-        assert_eq!(check(&history("start 1 a 7 1.00, end 1 a 7 1.25")), []);
+    fn clean_history_has_no_violations() {
+        assert_eq!(check(&completed_history("start 1 a 7 1.00, end 1 a 7 1.25")), []);
     }
 
     #[test]
-    fn a_task_without_an_end_or_without_output_is_lost() {
-        assert_eq!(check(&history("start 1 a 7 1")), [Violation::NeverEnded(1)]);
-        let silent = History { printed: BTreeSet::new(), ..history("start 1 a 7 1, end 1 a 7 2") };
-        assert_eq!(check(&silent), [Violation::OutputMissing(1)]);
+    fn missing_end_event_or_output_is_violation() {
+        assert_eq!(check(&completed_history("start 1 a 7 1")), [GuaranteeViolation::NeverFinished(1)]);
+        let without_output =
+            RunHistory { printed_tasks: BTreeSet::new(), ..completed_history("start 1 a 7 1, end 1 a 7 2") };
+        assert_eq!(check(&without_output), [GuaranteeViolation::MissingOutput(1)]);
     }
 
     #[test]
-    fn only_a_completed_task_has_files_and_they_are_whole_and_from_one_finished_attempt() {
-        let repeated = history("start 1 a 6 1, start 1 a 7 2, end 1 a 7 3, start 1 a 8 4, end 1 a 8 5");
+    fn output_files_must_come_from_one_completed_attempt() {
+        let retried = completed_history("start 1 a 6 1, start 1 a 7 2, end 1 a 7 3, start 1 a 8 4, end 1 a 8 5");
         let with_files = |pids: &[Option<u32>]| {
-            let file = |pid: &Option<u32>| OutputFile { task: 1, writer: pid.map(|pid| ("a".to_owned(), pid)) };
-            History {
-                files: Some(pids.iter().map(file).collect()),
-                ..with_outage(&repeated, "a", Fault::FillDisk, [1, 4])
+            let output_file = |pid: &Option<u32>| OutputFile { task: 1, writer: pid.map(|pid| ("a".to_owned(), pid)) };
+            RunHistory {
+                output_files: Some(pids.iter().map(output_file).collect()),
+                ..with_outage(&retried, "a", HostFault::FillDisk, [1, 4])
             }
         };
         assert_eq!(check(&with_files(&[Some(8); 2])), []);
+        // A missing file, an extra file, a corrupt file, two different attempts, and an attempt that never finished.
         for pids in [&[Some(8)][..], &[Some(8); 3], &[Some(8), None], &[Some(7), Some(8)], &[Some(6); 2]] {
-            assert_eq!(check(&with_files(pids)), [Violation::WrongFiles(1)], "{pids:?}");
+            assert_eq!(check(&with_files(pids)), [GuaranteeViolation::WrongOutputFiles(1)], "{pids:?}");
         }
-        let unfinished = History { completed: BTreeSet::new(), ..with_files(&[Some(8)]) };
-        assert_eq!(check(&unfinished), [Violation::FilesWithoutCompletion(1)]);
+        let not_completed = RunHistory { completed_tasks: BTreeSet::new(), ..with_files(&[Some(8)]) };
+        assert_eq!(check(&not_completed), [GuaranteeViolation::FilesWithoutCompletion(1)]);
     }
 
     #[test]
-    fn overlapping_attempts_are_never_excused() {
-        let overlapping = history("start 1 a 7 1, start 1 b 7 3, end 1 a 7 4, end 1 b 7 5");
-        assert_eq!(check(&with_outage(&overlapping, "a", Fault::FillDisk, [2, 3])), [Violation::Overlapped(1)]);
+    fn overlapping_attempts_are_violation_despite_outage() {
+        let overlapping = completed_history("start 1 a 7 1, start 1 b 7 3, end 1 a 7 4, end 1 b 7 5");
+        assert_eq!(
+            check(&with_outage(&overlapping, "a", HostFault::FillDisk, [2, 3])),
+            [GuaranteeViolation::OverlappingAttempts(1)]
+        );
     }
 
     #[test]
-    fn only_a_failure_of_its_own_host_excuses_a_repeated_task() {
-        let repeated = history("start 1 a 7 10, start 1 b 8 90, end 1 b 8 91");
-        for (host, fault, period, is_excused) in [
-            ("a", Fault::PowerOff, [11, 12], true),
-            ("a", Fault::FillDisk, [9, 12], true),
-            ("a", Fault::Cut, [11, 80], true),
-            ("a", Fault::Cut, [11, 20], false),
-            ("a", Fault::KillDaemon, [11, 11], false),
-            ("a", Fault::PowerOff, [1, 2], false),
-            ("a", Fault::PowerOff, [92, 93], false),
-            ("b", Fault::PowerOff, [11, 12], false),
+    fn retry_is_justified_only_by_failure_of_original_host() {
+        let retried = completed_history("start 1 a 7 10, start 1 b 8 90, end 1 b 8 91");
+        for (host, fault, period_secs, is_justified) in [
+            ("a", HostFault::PowerOff, [11, 12], true),
+            ("a", HostFault::FillDisk, [9, 12], true),
+            ("a", HostFault::Partition, [11, 80], true),
+            ("a", HostFault::Partition, [11, 20], false),
+            ("a", HostFault::KillDaemon, [11, 11], false),
+            ("a", HostFault::PowerOff, [1, 2], false),
+            ("a", HostFault::PowerOff, [92, 93], false),
+            ("b", HostFault::PowerOff, [11, 12], false),
         ] {
-            let expected = if is_excused { vec![] } else { vec![Violation::Repeated(1)] };
-            assert_eq!(check(&with_outage(&repeated, host, fault, period)), expected, "{host} {fault:?} {period:?}");
+            let expected = if is_justified { vec![] } else { vec![GuaranteeViolation::UnjustifiedRetry(1)] };
+            assert_eq!(
+                check(&with_outage(&retried, host, fault, period_secs)),
+                expected,
+                "{host} {fault:?} {period_secs:?}"
+            );
         }
     }
 
     #[test]
-    fn an_acknowledged_cancel_must_take_effect() {
-        let cancel = Some(Cancel { time: Duration::from_secs(5), completed: 1 });
-        let cancelled = |records| History { tasks: 2, cancel, state: "CANCELLED".to_owned(), ..history(records) };
-        let in_time = cancelled("start 1 a 7 1, end 1 a 7 2, start 2 a 8 4");
-        assert_eq!(check(&in_time), []);
-        let running = History { state: "RUNNING".to_owned(), ..in_time.clone() };
-        assert_eq!(check(&running), [Violation::WrongState("RUNNING".to_owned())]);
-        let lost = History { printed: BTreeSet::new(), ..in_time };
-        assert_eq!(check(&lost), [Violation::OutputMissing(1), Violation::ResultsLostAfterCancel]);
-        let late = cancelled("start 1 a 7 1, end 1 a 7 2, start 2 a 8 9");
-        assert_eq!(check(&late), [Violation::StartedAfterCancel(2)]);
-        assert_eq!(check(&with_outage(&late, "a", Fault::Cut, [4, 10])), []);
+    fn acknowledged_cancel_must_take_effect() {
+        let cancel = Some(AcknowledgedCancel { time: Duration::from_secs(5), completed_count: 1 });
+        let cancelled_history = |events| RunHistory {
+            task_count: 2,
+            cancel,
+            final_state: "CANCELLED".to_owned(),
+            ..completed_history(events)
+        };
+        let timely_cancel = cancelled_history("start 1 a 7 1, end 1 a 7 2, start 2 a 8 4");
+        assert_eq!(check(&timely_cancel), []);
+        let still_running = RunHistory { final_state: "RUNNING".to_owned(), ..timely_cancel.clone() };
+        assert_eq!(check(&still_running), [GuaranteeViolation::WrongState("RUNNING".to_owned())]);
+        let lost_results = RunHistory { printed_tasks: BTreeSet::new(), ..timely_cancel };
+        assert_eq!(
+            check(&lost_results),
+            [GuaranteeViolation::MissingOutput(1), GuaranteeViolation::ResultsLostAfterCancel]
+        );
+        let late_start = cancelled_history("start 1 a 7 1, end 1 a 7 2, start 2 a 8 9");
+        assert_eq!(check(&late_start), [GuaranteeViolation::StartedAfterCancel(2)]);
+        assert_eq!(check(&with_outage(&late_start, "a", HostFault::Partition, [4, 10])), []);
     }
 
     #[test]
-    fn a_hold_forbids_starts_on_its_hosts_while_it_lasts() {
-        for (host, until, is_violated) in
+    fn tasks_must_not_start_on_paused_hosts() {
+        for (host, end_secs, is_violated) in
             [(None, 9, true), (Some("a"), 9, true), (Some("b"), 9, false), (None, 4, false)]
         {
-            let holds = vec![Hold { host, from: Duration::from_secs(1), until: Duration::from_secs(until) }];
-            let violations = check(&History { holds, ..history("start 1 a 7 5, end 1 a 7 6") });
-            assert_eq!(violations, Vec::from_iter(is_violated.then_some(Violation::StartedDuringHold(1))));
+            let pauses = vec![PausePeriod { host, start: Duration::from_secs(1), end: Duration::from_secs(end_secs) }];
+            let violations = check(&RunHistory { pauses, ..completed_history("start 1 a 7 5, end 1 a 7 6") });
+            assert_eq!(violations, Vec::from_iter(is_violated.then_some(GuaranteeViolation::StartedDuringPause(1))));
         }
     }
 
     #[test]
-    fn a_cancelled_task_must_not_complete() {
-        let history = History { cancelled_task: Some(1), state: "FAILED".to_owned(), ..history("start 1 a 7 1") };
-        assert_eq!(check(&history), [Violation::CompletedAfterCancel(1)]);
+    fn cancelled_task_must_not_complete() {
+        let history = RunHistory {
+            cancelled_task: Some(1),
+            final_state: "FAILED".to_owned(),
+            ..completed_history("start 1 a 7 1")
+        };
+        assert_eq!(check(&history), [GuaranteeViolation::CompletedAfterCancel(1)]);
     }
 
     #[test]
-    fn a_remaining_process_is_a_violation() {
-        let dirty = History { remaining_processes: vec!["sleep".to_owned()], ..history("start 1 a 7 1, end 1 a 7 2") };
-        assert_eq!(check(&dirty), [Violation::ProcessRemains("sleep".to_owned())]);
+    fn leftover_process_is_violation() {
+        let with_leftover = RunHistory {
+            leftover_processes: vec!["sleep".to_owned()],
+            ..completed_history("start 1 a 7 1, end 1 a 7 2")
+        };
+        assert_eq!(check(&with_leftover), [GuaranteeViolation::LeftoverProcess("sleep".to_owned())]);
     }
 }

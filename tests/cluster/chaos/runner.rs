@@ -1,4 +1,4 @@
-//! Carries out one schedule on a rig of its own, and gives the resulting history to the oracle.
+//! Executes one schedule on a dedicated testbed, and passes the resulting history to the oracle.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -7,297 +7,322 @@ use std::process::Stdio;
 use std::thread;
 use std::time::Duration;
 
-use titan_tests::budget::Permit;
-use titan_tests::scene::{ClusterText, KILLED_CLEAN_SPAN, Scene};
-use titan_tests::test_env::{Outcome, PATIENCE};
-use titan_tests::testbed::{Host, HostSpec, Rig, holds_within, wait_until};
+use titan_tests::budget::BudgetPermit;
+use titan_tests::test_cluster::{ClusterFileBuilder, SIGKILL_CLEANUP_TIMEOUT, TestCluster};
+use titan_tests::test_env::{ProcessOutput, WAIT_TIMEOUT};
+use titan_tests::testbed::{HostSpec, TestHost, Testbed, poll_until, wait_until};
 
 use super::agent_cache::AgentCache;
-use super::faults::Faults;
-use super::oracle::{self, Cancel, History, Hold, LEASE, Outage};
-use super::schedule::{Action, Disks, Fault, Files, Input, MANAGERS, Schedule, Target, WORKER};
-use super::user::User;
+use super::faults::FaultInjector;
+use super::oracle::{self, AcknowledgedCancel, LEASE, Outage, PausePeriod, RunHistory};
+use super::schedule::{
+    ChaosAction, ChaosSchedule, HostFault, InputMode, MANAGER_HOSTS, OutputFileMode, StateDiskKind, TargetRole,
+    WORKER_HOST,
+};
+use super::user::SimulatedUser;
 use super::{data, tasks};
 
-/// The hosts of a run mostly sleep, so it takes less of the budget than a rig of its size.
+/// A run's hosts are mostly idle, so it needs fewer budget units than other testbeds of the same size.
 const BUDGET_UNITS: usize = 2;
 /// Number of tasks by which the batch may run ahead of the next step.
-const LOOKAHEAD: usize = 6;
-/// Maximum wait for a detach after a fault. It may be waiting for tasks that only later steps release.
-const DISTURBED_DETACH_TIMEOUT: Duration = Duration::from_secs(10);
+const LOOKAHEAD_TASKS: usize = 6;
+/// How long to wait for `titan detach` once a fault has been injected. The detach may be waiting for tasks that only
+/// later steps unblock.
+const DETACH_TIMEOUT_AFTER_FAULT: Duration = Duration::from_secs(10);
 
-/// Runs a schedule. The error is a report of everything that is needed to investigate the failure.
-pub(super) fn run(schedule: &Schedule, agents: &AgentCache) -> Result<(), String> {
-    let _permit = Permit::acquire(BUDGET_UNITS);
-    let scene = create_scene(schedule.disks, agents);
-    let mut user = User::new(&scene);
+/// Executes `schedule`. On failure, returns a report with the schedule, the transcript and the logs.
+pub(super) fn run_schedule(schedule: &ChaosSchedule, agent_cache: &AgentCache) -> Result<(), String> {
+    let _permit = BudgetPermit::acquire(BUDGET_UNITS);
+    let cluster = create_cluster(schedule.disk_kind, agent_cache);
+    let mut user = SimulatedUser::new(&cluster);
     let mut manager_logs = String::new();
-    let verdict = catch_unwind(AssertUnwindSafe(|| {
+    let result = catch_unwind(AssertUnwindSafe(|| {
         thread::scope(|scope| {
-            let mut runner = Runner::new(&scene, schedule, &mut user, Faults::new(scope));
+            let mut runner = ScheduleRunner::new(&cluster, schedule, &mut user, FaultInjector::new(scope));
             runner.run_steps();
-            // The final download deletes these logs from the hosts.
-            manager_logs = fetch_manager_logs(&scene).text();
+            // Fetch the logs now, because the final download deletes them from the hosts.
+            manager_logs = fetch_manager_logs(&cluster).stdout_text();
             oracle::check(&runner.finish())
         })
     }));
-    let problem = match verdict {
+    let failure = match result {
         Ok(violations) if violations.is_empty() => {
-            scene.rig.hosts().iter().for_each(|host| agents.save(host));
+            cluster.testbed.hosts().iter().for_each(|host| agent_cache.save(host));
             return Ok(());
         }
         Ok(violations) => format!("violations: {violations:?}"),
-        Err(panic) => panic.downcast::<String>().map_or_else(|_| "the run panicked".to_owned(), |message| *message),
+        Err(payload) => payload.downcast::<String>().map_or_else(|_| "the run panicked".to_owned(), |message| *message),
     };
-    let latest = fetch_manager_logs(&scene);
-    if latest.code == 0 && !latest.stdout.is_empty() {
-        manager_logs = latest.text();
+    let latest_logs = fetch_manager_logs(&cluster);
+    if latest_logs.exit_code == 0 && !latest_logs.stdout.is_empty() {
+        manager_logs = latest_logs.stdout_text();
     }
-    let records: String = tasks::records(&scene.rig).iter().map(|record| format!("{record}\n")).collect();
+    let event_log: String = tasks::read_events(&cluster.testbed).iter().map(|event| format!("{event}\n")).collect();
     Err(format!(
-        "{problem}\n--- schedule\n{schedule}--- transcript\n{}\n--- task records\n{records}\
+        "{failure}\n--- schedule\n{schedule}--- transcript\n{}\n--- task records\n{event_log}\
          --- titan logs --managers\n{manager_logs}{}",
         user.transcript.join("\n"),
-        latest.stderr
+        latest_logs.stderr
     ))
 }
 
-fn create_scene(disks: Disks, agents: &AgentCache) -> Scene {
-    let rig = Rig::of(MANAGERS.into_iter().chain([WORKER]).map(HostSpec::new));
-    rig.hosts().iter().for_each(|host| agents.install(host));
-    if disks == Disks::Small {
-        MANAGERS.iter().for_each(|host| rig.host(host).mount_state_disk());
+fn create_cluster(disk_kind: StateDiskKind, agent_cache: &AgentCache) -> TestCluster {
+    let testbed = Testbed::with_hosts(MANAGER_HOSTS.into_iter().chain([WORKER_HOST]).map(HostSpec::new));
+    testbed.hosts().iter().for_each(|host| agent_cache.install(host));
+    if disk_kind == StateDiskKind::SmallTmpfs {
+        MANAGER_HOSTS.iter().for_each(|host| testbed.host(host).mount_state_disk());
     }
-    tasks::prepare(&rig);
-    Scene::on(rig)
+    tasks::create_event_files(&testbed);
+    TestCluster::with_testbed(testbed)
 }
 
-fn fetch_manager_logs(scene: &Scene) -> Outcome {
-    let mut command = scene.rig.command("timeout");
-    command.args(["-sKILL", "20"]).arg(titan_tests::program::titan()).args(["logs", "map", "--managers"]);
-    command.output().expect("timeout can be started").into()
+fn fetch_manager_logs(cluster: &TestCluster) -> ProcessOutput {
+    let mut command = cluster.testbed.command("timeout");
+    command.args(["-sKILL", "20"]).arg(titan_tests::program::titan_path()).args(["logs", "map", "--managers"]);
+    command.output().expect("failed to run `timeout`").into()
 }
 
-struct Runner<'scope, 'env, 'user, 'scene> {
-    scene: &'env Scene,
-    schedule: &'env Schedule,
-    user: &'user mut User<'scene>,
-    faults: Faults<'scope, 'env>,
-    /// The leader when it was last looked up.
+/// The state of a schedule that is being executed.
+struct ScheduleRunner<'scope, 'env, 'user, 'cluster> {
+    cluster: &'env TestCluster,
+    schedule: &'env ChaosSchedule,
+    user: &'user mut SimulatedUser<'cluster>,
+    faults: FaultInjector<'scope, 'env>,
+    /// The last known leader.
     leader: &'static str,
-    /// True if a rebooted host is waiting for `titan attach` to restart its daemon.
+    /// Whether a rebooted host is waiting for `titan attach` to restart its daemon.
     needs_attach: bool,
-    cancel: Option<Cancel>,
-    holds: Vec<Hold>,
+    cancel: Option<AcknowledgedCancel>,
+    pauses: Vec<PausePeriod>,
     cancelled_task: Option<usize>,
 }
 
-impl<'scope, 'env, 'user, 'scene> Runner<'scope, 'env, 'user, 'scene> {
+impl<'scope, 'env, 'user, 'cluster> ScheduleRunner<'scope, 'env, 'user, 'cluster> {
     fn new(
-        scene: &'env Scene,
-        schedule: &'env Schedule,
-        user: &'user mut User<'scene>,
-        faults: Faults<'scope, 'env>,
+        cluster: &'env TestCluster,
+        schedule: &'env ChaosSchedule,
+        user: &'user mut SimulatedUser<'cluster>,
+        faults: FaultInjector<'scope, 'env>,
     ) -> Self {
         Self {
-            scene,
+            cluster,
             schedule,
             user,
             faults,
-            leader: MANAGERS[0],
+            leader: MANAGER_HOSTS[0],
             needs_attach: false,
             cancel: None,
-            holds: Vec::new(),
+            pauses: Vec::new(),
             cancelled_task: None,
         }
     }
 
     /// Starts the batch, performs all steps, and waits until all faults are healed.
     fn run_steps(&mut self) {
-        tasks::set_limit(&self.scene.rig, LOOKAHEAD);
+        tasks::set_finish_limit(&self.cluster.testbed, LOOKAHEAD_TASKS);
         self.start_batch();
         for step in &self.schedule.steps {
-            self.wait_for_ends(step.after_ends);
+            self.wait_for_finished_tasks(step.after_finished_tasks);
             self.user.log(&format!("step: {:?}", step.action));
             self.perform(step.action);
         }
-        // The last task is held back so that the batch is still running during the last faults.
-        tasks::set_limit(&self.scene.rig, self.schedule.tasks() - 1);
+        // Keep the last task blocked, so that the batch is still running during the last faults.
+        tasks::set_finish_limit(&self.cluster.testbed, self.schedule.task_count() - 1);
         self.faults.wait_until_healed();
         self.user.log("all faults are healed");
     }
 
     fn start_batch(&mut self) {
-        let cluster = ClusterText::of(&[&MANAGERS[..], &[WORKER]].concat(), "")
-            .scheduler(&format!("lease = '{}s'", LEASE.as_secs()));
-        let cluster = match self.schedule.files {
-            Files::Declared => cluster.short_heartbeat(),
-            Files::None | Files::Synced => cluster.short_health_timeout(),
+        let cluster_file = ClusterFileBuilder::with_hosts(&[&MANAGER_HOSTS[..], &[WORKER_HOST]].concat(), "")
+            .scheduler_setting(&format!("lease = '{}s'", LEASE.as_secs()));
+        let cluster_file = match self.schedule.file_mode {
+            OutputFileMode::Declared => cluster_file.short_heartbeat(),
+            OutputFileMode::None | OutputFileMode::Synced => cluster_file.short_health_timeout(),
         };
-        data::write_inputs(self.scene, self.schedule.tasks());
-        let cluster = self.scene.write_cluster(&cluster);
-        let script = tasks::script(self.schedule);
-        let managers = MANAGERS.join(",");
-        if !self.schedule.has(Action::Retry) {
-            tasks::fix(&self.scene.rig);
+        data::write_inputs(self.cluster, self.schedule.task_count());
+        let cluster_path = self.cluster.write_cluster_file(&cluster_file);
+        let script = tasks::task_script(self.schedule);
+        let managers = MANAGER_HOSTS.join(",");
+        if !self.schedule.has_action(ChaosAction::RetryFirstTask) {
+            tasks::fix_first_task(&self.cluster.testbed);
         }
-        let count = self.schedule.tasks() - usize::from(self.schedule.has(Action::AddValue));
-        let values: Vec<String> = (1..=count).map(|value| value.to_string()).collect();
-        let mut arguments = vec!["map", "--cluster", cluster.to_str().unwrap(), "-j1"];
-        if self.schedule.has(Action::AddHost) {
-            arguments.extend(["--hosts", &managers]);
+        let initial_task_count =
+            self.schedule.task_count() - usize::from(self.schedule.has_action(ChaosAction::AddLastTask));
+        let values: Vec<String> = (1..=initial_task_count).map(|value| value.to_string()).collect();
+        let mut args = vec!["map", "--cluster", cluster_path.to_str().unwrap(), "-j1"];
+        if self.schedule.has_action(ChaosAction::AddWorker) {
+            args.extend(["--hosts", &managers]);
         }
         if self.schedule.starts_detached {
-            arguments.extend(["--detach", "--managers", &managers]);
+            args.extend(["--detach", "--managers", &managers]);
         }
-        arguments.extend(data::options(self.schedule).into_iter().chain(["-s", &script]));
+        args.extend(data::map_args(self.schedule).into_iter().chain(["-s", &script]));
         let mut stdin = Stdio::null();
-        match self.schedule.input {
-            Input::Values => arguments.extend([":::"].into_iter().chain(values.iter().map(String::as_str))),
-            Input::FileChunks => {}
-            Input::PipeChunks => {
-                stdin = File::open(self.scene.rig.laptop().work_dir().join(data::LINES)).unwrap().into();
+        match self.schedule.input_mode {
+            InputMode::Values => args.extend([":::"].into_iter().chain(values.iter().map(String::as_str))),
+            InputMode::FileChunks => {}
+            InputMode::PipeChunks => {
+                stdin = File::open(self.cluster.testbed.client().work_dir().join(data::ALL_LINES_FILE)).unwrap().into();
             }
         }
-        self.user.start_batch(&arguments, stdin);
+        self.user.start_batch(&args, stdin);
     }
 
-    fn wait_for_ends(&mut self, ends: usize) {
-        let limit = ends + LOOKAHEAD;
-        tasks::set_limit(&self.scene.rig, limit);
-        wait_until(PATIENCE, &format!("{ends} tasks have ended"), || {
+    /// Waits until `count` tasks have finished, and lets the batch run at most [`LOOKAHEAD_TASKS`] tasks further.
+    fn wait_for_finished_tasks(&mut self, count: usize) {
+        let finish_limit = count + LOOKAHEAD_TASKS;
+        tasks::set_finish_limit(&self.cluster.testbed, finish_limit);
+        wait_until(WAIT_TIMEOUT, &format!("{count} tasks have finished"), || {
             self.poll();
-            let records = tasks::records(&self.scene.rig);
-            // A task beyond the limit blocks its slot, so the tasks of a failed host may have nowhere to run.
-            records.iter().filter(|record| !record.is_start).count() >= ends
-                || records.iter().any(|record| record.task > limit)
+            let events = tasks::read_events(&self.cluster.testbed);
+            // Also stop waiting once a task beyond the limit has started. That task blocks its slot, so the retries of
+            // a failed host's tasks may have nowhere to run.
+            events.iter().filter(|event| !event.is_start).count() >= count
+                || events.iter().any(|event| event.task > finish_limit)
         });
     }
 
     fn poll(&mut self) {
         self.user.poll();
-        if self.needs_attach && self.user.is_detached() && self.faults.are_healed() {
+        if self.needs_attach && self.user.is_detached() && self.faults.all_healed() {
             self.needs_attach = false;
             self.user.reattach();
         }
     }
 
-    fn perform(&mut self, action: Action) {
+    fn perform(&mut self, action: ChaosAction) {
         match action {
-            Action::Inject(fault, target, duration) => {
-                let host = self.find(target);
+            ChaosAction::InjectFault(fault, target, duration) => {
+                let host = self.resolve_target(target);
                 self.faults.inject(host, fault, duration);
                 self.user.log(&format!("injected {fault:?} on {}", host.name()));
-                self.needs_attach |= fault == Fault::PowerOff;
+                self.needs_attach |= fault == HostFault::PowerOff;
             }
             // The next poll resumes the batch.
-            Action::KillAndResume => self.user.kill_foreground(),
-            Action::KillAndDetach => {
+            ChaosAction::KillAndResume => self.user.kill_foreground(),
+            ChaosAction::KillAndDetach => {
                 self.user.kill_foreground();
                 self.detach();
             }
-            Action::Detach => self.detach(),
-            Action::StartDetach => self.user.start_detach(),
-            Action::KillDetach(delay) => {
+            ChaosAction::Detach => self.detach(),
+            ChaosAction::StartDetach => self.user.start_detach(),
+            ChaosAction::KillDetach(delay) => {
                 self.user.start_detach();
                 self.user.wait_for_detach(delay);
                 self.user.kill_detach();
             }
-            Action::Attach(duration) => self.user.attach_for(duration),
-            Action::Query(arguments) => self.user.start_query(arguments),
-            Action::Cancel => self.cancel(),
-            Action::Hold(host, duration) => self.hold(host, duration),
-            Action::Slots(host, slots) => self.control(&["host", "slots", "map", host, &slots.to_string()], None),
-            Action::CancelTask => {
-                let task = self.schedule.tasks() - 1;
-                self.control(&["cancel", "map", &task.to_string()], Some("has already finished"));
+            ChaosAction::Attach(duration) => self.user.attach_for(duration),
+            ChaosAction::Query(args) => self.user.start_query(args),
+            ChaosAction::CancelBatch => self.cancel_batch(),
+            ChaosAction::Pause(host, duration) => self.pause(host, duration),
+            ChaosAction::SetSlots(host, slots) => {
+                self.run_control_command(&["host", "slots", "map", host, &slots.to_string()], None);
+            }
+            ChaosAction::CancelTask => {
+                let task = self.schedule.task_count() - 1;
+                self.run_control_command(&["cancel", "map", &task.to_string()], Some("has already finished"));
                 self.cancelled_task = Some(task);
             }
-            Action::AddHost => self.control(&["host", "add", "map", WORKER], Some("is already a host")),
-            Action::AddValue => self.add_value(),
-            Action::Retry => {
-                wait_until(PATIENCE, "the first task has failed", || {
-                    self.poll();
-                    self.scene.status()["tasks"]["failed"] == 1
-                });
-                tasks::fix(&self.scene.rig);
-                self.control(&["retry", "map"], Some("no task has failed"));
+            ChaosAction::AddWorker => {
+                self.run_control_command(&["host", "add", "map", WORKER_HOST], Some("is already a host"));
             }
-            Action::DeclareDead => self.declare_dead(),
+            ChaosAction::AddLastTask => self.add_last_task(),
+            ChaosAction::RetryFirstTask => {
+                wait_until(WAIT_TIMEOUT, "the first task has failed", || {
+                    self.poll();
+                    self.cluster.batch_status()["tasks"]["failed"] == 1
+                });
+                tasks::fix_first_task(&self.cluster.testbed);
+                self.run_control_command(&["retry", "map"], Some("no task has failed"));
+            }
+            ChaosAction::DeclareWorkerDead => self.declare_worker_dead(),
         }
     }
 
     fn detach(&mut self) {
         self.user.start_detach();
-        if self.faults.have_occurred() {
-            self.user.wait_for_detach(DISTURBED_DETACH_TIMEOUT);
+        if self.faults.any_injected() {
+            self.user.wait_for_detach(DETACH_TIMEOUT_AFTER_FAULT);
         } else {
-            assert_eq!(self.user.wait_for_detach(PATIENCE), Some(0), "the exit code of a detach without faults");
+            assert_eq!(
+                self.user.wait_for_detach(WAIT_TIMEOUT),
+                Some(0),
+                "detach must succeed when there are no faults"
+            );
         }
     }
 
     /// Cancels the batch. A fault may make the request fail, but it must succeed once all faults are healed.
-    fn cancel(&mut self) {
-        let mut outcome = self.user.run(&["cancel", "map", "--json"]);
-        if outcome.code != 0 && self.faults.have_occurred() {
+    fn cancel_batch(&mut self) {
+        let mut output = self.user.run_titan(&["cancel", "map", "--json"]);
+        if output.exit_code != 0 && self.faults.any_injected() {
             self.faults.wait_until_healed();
             if self.user.is_detached() {
                 self.user.reattach();
             }
-            outcome = self.user.run(&["cancel", "map", "--json"]);
+            output = self.user.run_titan(&["cancel", "map", "--json"]);
         }
         let time = tasks::now();
-        let report = outcome.expect(0).one_object();
-        let completed = report["tasks"]["completed"].as_u64().expect("cancel reports the counts") as usize;
-        self.cancel = Some(Cancel { time, completed });
+        let report = output.assert_exit_code(0).single_json_object();
+        let completed_count =
+            report["tasks"]["completed"].as_u64().expect("`titan cancel` must report the task counts") as usize;
+        self.cancel = Some(AcknowledgedCancel { time, completed_count });
     }
 
-    /// Changes the batch. That must succeed once nothing else is going on, or be refused as a repetition.
-    fn control(&mut self, arguments: &[&str], repeated: Option<&str>) {
-        if self.user.run(arguments).code == 0 {
+    /// Runs a command that modifies the batch. If the command fails, it is retried once the cluster is stable.
+    ///
+    /// The retry must succeed, or fail with `duplicate_error` because the first request took effect after all.
+    fn run_control_command(&mut self, args: &[&str], duplicate_error: Option<&str>) {
+        if self.user.run_titan(args).exit_code == 0 {
             return;
         }
-        self.wait_for_manager();
-        let outcome = self.user.run(arguments);
-        if !repeated.is_some_and(|refusal| outcome.stderr.contains(refusal)) {
-            outcome.expect(0);
+        self.wait_until_stable();
+        let output = self.user.run_titan(args);
+        if !duplicate_error.is_some_and(|message| output.stderr.contains(message)) {
+            output.assert_exit_code(0);
         }
     }
 
-    /// A command that failed may have added the value all the same, and repeating it would add another task.
-    fn add_value(&mut self) {
-        let last = self.schedule.tasks();
-        let arguments = ["add", "map", &last.to_string()];
-        if self.user.run(&arguments).code != 0 {
-            self.wait_for_manager();
-            if self.scene.status()["tasks"]["total"] != last {
-                self.user.run(&arguments).expect(0);
+    /// Adds the last task. A failed `titan add` may still have taken effect, so check the task count before retrying.
+    fn add_last_task(&mut self) {
+        let last_task = self.schedule.task_count();
+        let args = ["add", "map", &last_task.to_string()];
+        if self.user.run_titan(&args).exit_code != 0 {
+            self.wait_until_stable();
+            if self.cluster.batch_status()["tasks"]["total"] != last_task {
+                self.user.run_titan(&args).assert_exit_code(0);
             }
         }
     }
 
-    /// Keeps the worker off until Titan accepts that it is dead.
-    fn declare_dead(&mut self) {
-        self.wait_for_manager();
-        let host = self.scene.rig.host(WORKER);
-        let from = tasks::now();
+    /// Powers off the worker until `titan host down` succeeds, then brings it back.
+    fn declare_worker_dead(&mut self) {
+        self.wait_until_stable();
+        let host = self.cluster.testbed.host(WORKER_HOST);
+        let start = tasks::now();
         host.power_off();
-        wait_until(PATIENCE, "the worker is declared dead", || {
+        wait_until(WAIT_TIMEOUT, "the worker is declared dead", || {
             self.poll();
-            self.user.run(&["host", "down", "map", WORKER]).code == 0
+            self.user.run_titan(&["host", "down", "map", WORKER_HOST]).exit_code == 0
         });
         host.power_on();
-        self.faults.record(Outage { host: WORKER.to_owned(), fault: Fault::PowerOff, from, until: tasks::now() });
+        self.faults.record_outage(Outage {
+            host: WORKER_HOST.to_owned(),
+            fault: HostFault::PowerOff,
+            start,
+            end: tasks::now(),
+        });
         self.needs_attach = true;
-        self.control(&["host", "undrain", "map", WORKER], None);
+        self.run_control_command(&["host", "undrain", "map", WORKER_HOST], None);
     }
 
-    /// Waits until nothing is going on that could make a request fail.
-    fn wait_for_manager(&mut self) {
+    /// Waits until all faults are healed, no detach is running and the batch has a manager, so that requests must
+    /// succeed.
+    fn wait_until_stable(&mut self) {
         self.faults.wait_until_healed();
-        wait_until(PATIENCE, "no detach is running", || {
-            if self.user.detach_waits_for_tasks() {
-                self.release_started_tasks();
+        wait_until(WAIT_TIMEOUT, "no detach is running", || {
+            if self.user.is_detach_waiting_for_tasks() {
+                self.unblock_started_tasks();
             }
             self.poll();
             !self.user.is_detaching()
@@ -305,90 +330,104 @@ impl<'scope, 'env, 'user, 'scene> Runner<'scope, 'env, 'user, 'scene> {
         if self.user.is_detached() {
             self.user.reattach();
         }
-        wait_until(PATIENCE, "the batch has a manager", || {
+        wait_until(WAIT_TIMEOUT, "the batch has a manager", || {
             self.poll();
-            let status = self.scene.status();
+            let status = self.cluster.batch_status();
             status["leader"].is_string() || status["pid"].is_number()
         });
     }
 
-    /// Pauses the batch or drains a host. The duration is the subject: no task may start during it.
-    fn hold(&mut self, host: Option<&'static str>, duration: Duration) {
-        let [hold, release] = match host {
+    /// Drains `host`, or pauses the entire batch if `host` is `None`. This sleeps on purpose: the oracle checks that no
+    /// task starts during that time.
+    fn pause(&mut self, host: Option<&'static str>, duration: Duration) {
+        let [pause_args, unpause_args] = match host {
             Some(host) => ["drain", "undrain"].map(|verb| vec!["host", verb, "map", host]),
             None => ["pause", "unpause"].map(|verb| vec![verb, "map"]),
         };
-        self.control(&hold, None);
-        let from = tasks::now();
-        // Running tasks end late in the hold, which frees their slots.
+        self.run_control_command(&pause_args, None);
+        let start = tasks::now();
+        // Let the running tasks finish late in the pause, so that there are free slots that the manager must not use.
         thread::sleep(duration);
-        self.release_started_tasks();
+        self.unblock_started_tasks();
         thread::sleep(duration / 2);
-        self.holds.push(Hold { host, from, until: tasks::now() });
-        self.control(&release, None);
+        self.pauses.push(PausePeriod { host, start, end: tasks::now() });
+        self.run_control_command(&unpause_args, None);
     }
 
-    /// Lets the tasks that have started end, except for the last two, which later steps need.
-    fn release_started_tasks(&self) {
-        let started = tasks::records(&self.scene.rig).iter().map(|record| record.task).max().unwrap_or(0);
-        tasks::set_limit(&self.scene.rig, started.min(self.schedule.tasks() - 2));
+    /// Allows all started tasks to finish, except the batch's last two tasks, which later steps need.
+    fn unblock_started_tasks(&self) {
+        let last_started_task =
+            tasks::read_events(&self.cluster.testbed).iter().map(|event| event.task).max().unwrap_or(0);
+        tasks::set_finish_limit(&self.cluster.testbed, last_started_task.min(self.schedule.task_count() - 2));
     }
 
-    fn find(&mut self, target: Target) -> &'env Host {
-        // During a fault, status may block until the fault is over, and then faults would never overlap.
-        if target != Target::Worker && self.user.is_detached() && self.faults.are_healed() {
-            wait_until(PATIENCE, "there is a leader", || {
+    /// Returns the host that currently has the role `target`.
+    fn resolve_target(&mut self, target: TargetRole) -> &'env TestHost {
+        // Look up the leader only while no fault is active. Otherwise, `titan status` could block until the fault
+        // heals, and faults would never overlap.
+        if target != TargetRole::Worker && self.user.is_detached() && self.faults.all_healed() {
+            wait_until(WAIT_TIMEOUT, "there is a leader", || {
                 self.poll();
-                let status = self.scene.status();
-                let leader = MANAGERS.into_iter().find(|host| status["leader"] == *host);
+                let status = self.cluster.batch_status();
+                let leader = MANAGER_HOSTS.into_iter().find(|host| status["leader"] == *host);
                 self.leader = leader.unwrap_or(self.leader);
                 leader.is_some()
             });
         }
-        self.scene.rig.host(match target {
-            Target::Leader => self.leader,
-            Target::Follower(index) => MANAGERS.into_iter().filter(|host| *host != self.leader).nth(index).unwrap(),
-            Target::Worker => WORKER,
+        self.cluster.testbed.host(match target {
+            TargetRole::Leader => self.leader,
+            TargetRole::Follower(index) => {
+                MANAGER_HOSTS.into_iter().filter(|host| *host != self.leader).nth(index).unwrap()
+            }
+            TargetRole::Worker => WORKER_HOST,
         })
     }
 
     /// Lets the batch finish, and collects its history.
-    fn finish(mut self) -> History {
-        tasks::set_limit(&self.scene.rig, self.schedule.tasks());
-        let code = self.user.finish(self.cancel.is_some());
-        let expected = i32::from(self.cancelled_task.is_some());
-        assert!(self.cancel.is_some() || code == Some(expected), "the batch finished with exit code {code:?}");
-        let remaining_processes = self.remaining_processes();
-        let rows = self.user.run(&["export", "--json", "map"]).expect(0).json();
-        let completed = rows.iter().filter(|row| row["state"] == "COMPLETED");
-        let completed: BTreeSet<usize> = completed.map(|row| row["task"].as_u64().unwrap() as usize + 1).collect();
-        History {
-            tasks: self.schedule.tasks(),
-            records: tasks::records(&self.scene.rig),
+    fn finish(mut self) -> RunHistory {
+        tasks::set_finish_limit(&self.cluster.testbed, self.schedule.task_count());
+        let exit_code = self.user.finish(self.cancel.is_some());
+        // Titan exits with 1 if a task was cancelled, and with 0 otherwise.
+        let expected_exit_code = i32::from(self.cancelled_task.is_some());
+        assert!(
+            self.cancel.is_some() || exit_code == Some(expected_exit_code),
+            "the batch finished with exit code {exit_code:?}"
+        );
+        let leftover_processes = self.leftover_processes();
+        let rows = self.user.run_titan(&["export", "--json", "map"]).assert_exit_code(0).json_lines();
+        let completed_rows = rows.iter().filter(|row| row["state"] == "COMPLETED");
+        // The export numbers tasks from 0.
+        let completed_tasks: BTreeSet<usize> =
+            completed_rows.map(|row| row["task"].as_u64().unwrap() as usize + 1).collect();
+        RunHistory {
+            task_count: self.schedule.task_count(),
+            events: tasks::read_events(&self.cluster.testbed),
             outages: self.faults.wait_until_healed().to_vec(),
             cancel: self.cancel,
-            holds: self.holds,
+            pauses: self.pauses,
             cancelled_task: self.cancelled_task,
-            state: self.scene.status()["state"].as_str().unwrap_or_default().to_owned(),
-            completed,
-            printed: self.user.printed(),
-            files: (self.schedule.files != Files::None).then(|| data::output_files(self.scene)),
-            remaining_processes,
+            final_state: self.cluster.batch_status()["state"].as_str().unwrap_or_default().to_owned(),
+            completed_tasks,
+            printed_tasks: self.user.printed_tasks(),
+            output_files: (self.schedule.file_mode != OutputFileMode::None)
+                .then(|| data::read_output_files(self.cluster)),
+            leftover_processes,
         }
     }
 
-    /// Lists the processes that outlive the lease. A host that titan could not reach may keep them until then.
-    fn remaining_processes(&self) -> Vec<String> {
-        let rig = &self.scene.rig;
-        let mut remaining = Vec::new();
-        holds_within(LEASE + KILLED_CLEAN_SPAN, || {
-            let hosts = rig.hosts().iter().map(|host| (host.name(), host.processes()));
-            remaining.clear();
-            for (machine, processes) in hosts.chain([("laptop", rig.laptop().processes())]) {
-                remaining.extend(processes.iter().map(|process| format!("{machine}: {}", process.line())));
+    /// Returns the processes that are still running after the lease has expired. Until then, a host that titan could
+    /// not reach may keep its processes.
+    fn leftover_processes(&self) -> Vec<String> {
+        let testbed = &self.cluster.testbed;
+        let mut leftovers = Vec::new();
+        poll_until(LEASE + SIGKILL_CLEANUP_TIMEOUT, || {
+            let host_processes = testbed.hosts().iter().map(|host| (host.name(), host.processes()));
+            leftovers.clear();
+            for (machine, processes) in host_processes.chain([("laptop", testbed.client().processes())]) {
+                leftovers.extend(processes.iter().map(|process| format!("{machine}: {}", process.command_line())));
             }
-            remaining.is_empty()
+            leftovers.is_empty()
         });
-        remaining
+        leftovers
     }
 }

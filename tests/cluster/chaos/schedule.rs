@@ -1,208 +1,237 @@
-//! The schedule of a run, as a pure function of its seed.
+//! Generates the schedule of a chaos run as a pure function of a seed.
 
 use std::fmt;
 use std::time::Duration;
 
-use titan_random::Random;
+use titan_random::SeededRng;
 
-/// Hosts of the manager replicas.
-pub(super) const MANAGERS: [&str; 3] = ["alpha", "beta", "gamma"];
+/// The hosts that run the manager replicas.
+pub(super) const MANAGER_HOSTS: [&str; 3] = ["alpha", "beta", "gamma"];
 /// The host that only runs tasks.
-pub(super) const WORKER: &str = "delta";
-/// Number of tasks after the last step, so that every step meets a running batch.
-const FINAL_TASKS: usize = 12;
+pub(super) const WORKER_HOST: &str = "delta";
+/// Minimum number of tasks that remain after the last step, so that the batch is still running at every step.
+const TRAILING_TASK_COUNT: usize = 12;
 
-pub(super) struct Schedule {
-    /// How long each task sleeps. The values of the tasks count from 1.
+/// The configuration of a run's batch, and the steps to perform while it is running.
+pub(super) struct ChaosSchedule {
+    /// How long each task sleeps. Tasks are numbered from 1.
     pub(super) task_durations: Vec<Duration>,
     pub(super) starts_detached: bool,
-    pub(super) disks: Disks,
-    pub(super) input: Input,
-    pub(super) files: Files,
-    pub(super) steps: Vec<Step>,
+    pub(super) disk_kind: StateDiskKind,
+    pub(super) input_mode: InputMode,
+    pub(super) file_mode: OutputFileMode,
+    pub(super) steps: Vec<ChaosStep>,
 }
 
+/// How the tasks receive their input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Input {
+pub(super) enum InputMode {
+    /// As values after `:::`.
     Values,
+    /// As chunks of a file, with `--pipepart`.
     FileChunks,
+    /// As chunks of titan's stdin, with `--pipe`.
     PipeChunks,
 }
 
-/// How the tasks return their output files. Those that have any also have an input file.
+/// How the tasks return their output files. Tasks that write output files also read an input file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Files {
+pub(super) enum OutputFileMode {
     None,
-    /// With `-o`, which allows a second attempt once a host is unhealthy. No fault of such a run lasts that long.
+    /// Declared with `-o`. Titan may start a second attempt of such a task once its host is unhealthy, so these runs
+    /// use a health timeout that is longer than any fault.
     Declared,
-    /// With `--sync`.
+    /// Downloaded by `--sync`.
     Synced,
 }
 
-/// The state disks of the managers. A disk that can be filled is in memory, so it would not survive a power loss.
+/// The kind of disk that stores each manager replica's state.
+///
+/// Only a tmpfs can be filled, but it does not survive a power failure. A replica therefore gets either
+/// [`HostFault::FillDisk`] or [`HostFault::PowerOff`] in a run, never both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Disks {
+pub(super) enum StateDiskKind {
     Durable,
-    Small,
+    SmallTmpfs,
 }
 
-pub(super) struct Step {
-    /// The step is due when that many tasks have ended.
-    pub(super) after_ends: usize,
-    pub(super) action: Action,
+pub(super) struct ChaosStep {
+    /// The number of tasks that must finish before the action is performed.
+    pub(super) after_finished_tasks: usize,
+    pub(super) action: ChaosAction,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Action {
-    /// The next steps do not wait until the fault is healed.
-    Inject(Fault, Target, Duration),
-    /// Kills the titan that runs the batch in the foreground, and resumes the batch.
+pub(super) enum ChaosAction {
+    /// Injects a fault for the given duration. Later steps do not wait for it to heal.
+    InjectFault(HostFault, TargetRole, Duration),
+    /// Kills the foreground titan process, then resumes the batch.
     KillAndResume,
-    /// Kills that titan, and detaches the interrupted batch.
+    /// Kills the foreground titan process, then detaches the interrupted batch.
     KillAndDetach,
+    /// Runs `titan detach` and waits for it to exit.
     Detach,
-    /// Starts `titan detach`, and goes straight to the next step.
+    /// Starts `titan detach` without waiting for it to exit.
     StartDetach,
-    /// Kills `titan detach` after that time.
+    /// Starts `titan detach`, and kills it after the given delay.
     KillDetach(Duration),
-    /// Attaches a viewer, and sends it SIGINT after that time.
+    /// Starts `titan attach`, and sends it SIGINT after the given delay.
     Attach(Duration),
-    /// Runs a command that changes nothing.
+    /// Starts a read-only command with the given arguments.
     Query(&'static [&'static str]),
-    /// Pauses the batch, or drains a host, for that time.
-    Hold(Option<&'static str>, Duration),
-    Slots(&'static str, u32),
-    /// Cancels the task before the last one, which cannot have ended yet.
+    /// Drains the given host for a while, or pauses the entire batch if the host is `None`.
+    Pause(Option<&'static str>, Duration),
+    /// Changes the number of slots of the given host.
+    SetSlots(&'static str, u32),
+    /// Cancels the second-to-last task, which cannot have finished yet.
     CancelTask,
-    /// Adds the worker, which the batch was started without.
-    AddHost,
-    /// Adds the last task, which the batch was started without.
-    AddValue,
-    /// Retries the first task, which has failed.
-    Retry,
-    /// Switches the worker off, and declares it dead.
-    DeclareDead,
-    Cancel,
+    /// Adds [`WORKER_HOST`] to the batch. If a schedule has this action, the batch starts without that host.
+    AddWorker,
+    /// Adds the last task to the batch. If a schedule has this action, the batch starts without that task.
+    AddLastTask,
+    /// Retries the first task. If a schedule has this action, that task fails initially.
+    RetryFirstTask,
+    /// Powers off [`WORKER_HOST`], and declares it dead with `titan host down`.
+    DeclareWorkerDead,
+    CancelBatch,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Fault {
+pub(super) enum HostFault {
     KillDaemon,
     FreezeDaemon,
-    Cut,
+    Partition,
     PowerOff,
     FillDisk,
 }
 
+/// The host that a fault affects, identified by its role at the time of the fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Target {
+pub(super) enum TargetRole {
     Leader,
-    /// The first or second of the other managers.
+    /// One of the two manager replicas that are not the leader, by index.
     Follower(usize),
     Worker,
 }
 
-impl Schedule {
+impl ChaosSchedule {
     pub(super) fn generate(seed: u64) -> Self {
-        let random = &mut Random::new(seed);
-        let task_durations: Vec<Duration> = (0..random.between(40, 60)).map(|_| random.millis(50, 300)).collect();
-        let starts_detached = random.chance(40);
-        let disks = if random.chance(35) { Disks::Small } else { Disks::Durable };
+        let rng = &mut SeededRng::new(seed);
+        let task_durations: Vec<Duration> = (0..rng.between(40, 60)).map(|_| rng.millis_between(50, 300)).collect();
+        let starts_detached = rng.percent_chance(40);
+        let disk_kind = if rng.percent_chance(35) { StateDiskKind::SmallTmpfs } else { StateDiskKind::Durable };
 
-        let mut actions = if starts_detached { Vec::new() } else { handover(random, disks) };
-        for _ in 0..random.between(3, 5) {
-            actions.push(if random.chance(60) { fault(random, disks) } else { observation(random) });
+        let mut actions = if starts_detached { Vec::new() } else { random_detach_actions(rng, disk_kind) };
+        for _ in 0..rng.between(3, 5) {
+            actions.push(if rng.percent_chance(60) {
+                random_fault(rng, disk_kind)
+            } else {
+                random_read_only_action(rng)
+            });
         }
-        for control in controls(&mut Random::new(!seed)) {
-            actions.insert(random.between(0, actions.len() as u64) as usize, control);
+        for control_action in random_control_actions(&mut SeededRng::new(!seed)) {
+            actions.insert(rng.between(0, actions.len() as u64) as usize, control_action);
         }
-        if random.chance(20) {
-            actions.push(Action::Cancel);
+        if rng.percent_chance(20) {
+            actions.push(ChaosAction::CancelBatch);
         }
 
-        let interval = (task_durations.len() - FINAL_TASKS) / actions.len();
-        let step = |(index, action)| {
-            let offset = random.between(1, interval as u64) as usize;
-            Step { after_ends: index * interval + offset, action }
+        // Spread the steps evenly over the batch, with a random offset for each.
+        let tasks_per_step = (task_durations.len() - TRAILING_TASK_COUNT) / actions.len();
+        let to_step = |(index, action)| {
+            let offset = rng.between(1, tasks_per_step as u64) as usize;
+            ChaosStep { after_finished_tasks: index * tasks_per_step + offset, action }
         };
-        let steps = actions.iter().copied().enumerate().map(step).collect();
-        let input = match actions.contains(&Action::AddValue) {
-            true => Input::Values,
-            false => random.pick(&[Input::Values, Input::FileChunks, Input::PipeChunks]),
+        let steps = actions.iter().copied().enumerate().map(to_step).collect();
+        let input_mode = match actions.contains(&ChaosAction::AddLastTask) {
+            true => InputMode::Values,
+            false => rng.pick(&[InputMode::Values, InputMode::FileChunks, InputMode::PipeChunks]),
         };
-        // A host must become unhealthy before it can be declared dead.
-        let files = match actions.contains(&Action::DeclareDead) {
-            true => random.pick(&[Files::None, Files::Synced]),
-            false => random.pick(&[Files::None, Files::Declared, Files::Synced]),
+        // A host must become unhealthy before it can be declared dead, which rules out `OutputFileMode::Declared`.
+        let file_mode = match actions.contains(&ChaosAction::DeclareWorkerDead) {
+            true => rng.pick(&[OutputFileMode::None, OutputFileMode::Synced]),
+            false => rng.pick(&[OutputFileMode::None, OutputFileMode::Declared, OutputFileMode::Synced]),
         };
-        Self { task_durations, starts_detached, disks, input, files, steps }
+        Self { task_durations, starts_detached, disk_kind, input_mode, file_mode, steps }
     }
 
-    pub(super) fn has(&self, action: Action) -> bool {
+    pub(super) fn has_action(&self, action: ChaosAction) -> bool {
         self.steps.iter().any(|step| step.action == action)
     }
 
-    pub(super) fn tasks(&self) -> usize {
+    pub(super) fn task_count(&self) -> usize {
         self.task_durations.len()
     }
 }
 
-/// The actions that take a batch from the foreground to its hosts.
-fn handover(random: &mut Random, disks: Disks) -> Vec<Action> {
+/// Returns a sequence of actions that ends with the foreground batch being detached.
+fn random_detach_actions(rng: &mut SeededRng, disk_kind: StateDiskKind) -> Vec<ChaosAction> {
     let mut actions = Vec::new();
-    if random.chance(20) {
-        actions.push(Action::KillAndResume);
+    if rng.percent_chance(20) {
+        actions.push(ChaosAction::KillAndResume);
     }
-    if random.chance(30) {
-        actions.push(Action::KillDetach(random.millis(0, 1_000)));
-    } else if random.chance(25) {
-        // This detach may fail because of the fault. The next one does nothing if it has succeeded.
-        actions.extend([Action::StartDetach, fault(random, disks)]);
+    if rng.percent_chance(30) {
+        actions.push(ChaosAction::KillDetach(rng.millis_between(0, 1_000)));
+    } else if rng.percent_chance(25) {
+        // The fault may make this detach fail. If it succeeds, the detach below is a no-op.
+        actions.extend([ChaosAction::StartDetach, random_fault(rng, disk_kind)]);
     }
-    actions.push(if random.chance(20) { Action::KillAndDetach } else { Action::Detach });
+    actions.push(if rng.percent_chance(20) { ChaosAction::KillAndDetach } else { ChaosAction::Detach });
     actions
 }
 
-fn fault(random: &mut Random, disks: Disks) -> Action {
-    let target = random.pick(&[
-        Target::Leader,
-        Target::Leader,
-        Target::Leader,
-        Target::Follower(0),
-        Target::Follower(1),
-        Target::Worker,
+fn random_fault(rng: &mut SeededRng, disk_kind: StateDiskKind) -> ChaosAction {
+    let target = rng.pick(&[
+        TargetRole::Leader,
+        TargetRole::Leader,
+        TargetRole::Leader,
+        TargetRole::Follower(0),
+        TargetRole::Follower(1),
+        TargetRole::Worker,
     ]);
-    let storage = if disks == Disks::Small && target != Target::Worker { Fault::FillDisk } else { Fault::PowerOff };
-    let fault = random.pick(&[Fault::KillDaemon, Fault::FreezeDaemon, Fault::Cut, storage]);
-    // Long faults outlast an election and `unhealthy_after`. Short ones end in the middle of the recovery.
-    let duration = match fault {
-        Fault::KillDaemon => Duration::ZERO,
-        _ if random.chance(30) => random.millis(2_000, 4_500),
-        _ => random.millis(100, 1_500),
+    let storage_fault = if disk_kind == StateDiskKind::SmallTmpfs && target != TargetRole::Worker {
+        HostFault::FillDisk
+    } else {
+        HostFault::PowerOff
     };
-    Action::Inject(fault, target, duration)
+    let fault = rng.pick(&[HostFault::KillDaemon, HostFault::FreezeDaemon, HostFault::Partition, storage_fault]);
+    // Long faults outlast a leader election and `unhealthy_after`. Short faults heal in the middle of the recovery.
+    let duration = match fault {
+        HostFault::KillDaemon => Duration::ZERO,
+        _ if rng.percent_chance(30) => rng.millis_between(2_000, 4_500),
+        _ => rng.millis_between(100, 1_500),
+    };
+    ChaosAction::InjectFault(fault, target, duration)
 }
 
-fn controls(random: &mut Random) -> Vec<Action> {
-    let host = random.pick(&MANAGERS);
-    let duration = random.millis(1_500, 3_000);
-    let slots = Action::Slots(random.pick(&MANAGERS), random.pick(&[2, 3]));
-    let of_worker = random.pick(&[Action::AddHost, Action::DeclareDead]);
-    let holds = [None, Some(host)].map(|host| Action::Hold(host, duration));
-    let others = [slots, Action::CancelTask, of_worker, Action::AddValue, Action::Retry];
-    holds.into_iter().chain(others).filter(|_| random.chance(40)).collect()
+/// Returns a random subset of the actions that modify a running batch.
+fn random_control_actions(rng: &mut SeededRng) -> Vec<ChaosAction> {
+    let host = rng.pick(&MANAGER_HOSTS);
+    let duration = rng.millis_between(1_500, 3_000);
+    let set_slots = ChaosAction::SetSlots(rng.pick(&MANAGER_HOSTS), rng.pick(&[2, 3]));
+    let worker_action = rng.pick(&[ChaosAction::AddWorker, ChaosAction::DeclareWorkerDead]);
+    let pauses = [None, Some(host)].map(|host| ChaosAction::Pause(host, duration));
+    let other_actions =
+        [set_slots, ChaosAction::CancelTask, worker_action, ChaosAction::AddLastTask, ChaosAction::RetryFirstTask];
+    pauses.into_iter().chain(other_actions).filter(|_| rng.percent_chance(40)).collect()
 }
 
-fn observation(random: &mut Random) -> Action {
+fn random_read_only_action(rng: &mut SeededRng) -> ChaosAction {
     let queries: [&[&str]; 4] = [&["status"], &["logs", "map"], &["logs", "map", "1"], &["logs", "map", "--managers"]];
-    if random.chance(50) { Action::Attach(random.millis(50, 3_000)) } else { Action::Query(random.pick(&queries)) }
+    if rng.percent_chance(50) {
+        ChaosAction::Attach(rng.millis_between(50, 3_000))
+    } else {
+        ChaosAction::Query(rng.pick(&queries))
+    }
 }
 
-impl fmt::Display for Schedule {
+impl fmt::Display for ChaosSchedule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let start = if self.starts_detached { "detached" } else { "in the foreground" };
-        writeln!(f, "{} tasks, started {start}, {:?} disks", self.tasks(), self.disks)?;
-        writeln!(f, "input: {:?}, files: {:?}", self.input, self.files)?;
-        self.steps.iter().try_for_each(|step| writeln!(f, "after {} ends: {:?}", step.after_ends, step.action))
+        let start_mode = if self.starts_detached { "detached" } else { "in the foreground" };
+        writeln!(f, "{} tasks, started {start_mode}, {:?} disks", self.task_count(), self.disk_kind)?;
+        writeln!(f, "input: {:?}, files: {:?}", self.input_mode, self.file_mode)?;
+        self.steps
+            .iter()
+            .try_for_each(|step| writeln!(f, "after {} ends: {:?}", step.after_finished_tasks, step.action))
     }
 }

@@ -1,76 +1,81 @@
-//! The tasks of a run, and the files that they share with the test.
+//! The task script, and the files through which the test controls and observes the tasks.
 //!
-//! Those files are in each host's /etc/ssh, which no fault affects and which the test can use while the host is off.
+//! The files are in each host's `/etc/ssh`, because no fault affects that directory and the test can access it while
+//! the host is powered off.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
-use titan_tests::testbed::Rig;
+use titan_tests::testbed::Testbed;
 
 use super::data;
-use super::oracle::{Record, parse_uptime};
-use super::schedule::{Input, Schedule};
+use super::oracle::{TaskEvent, parse_uptime};
+use super::schedule::{ChaosSchedule, InputMode};
 
-/// The file to which tasks append their starts and ends.
-const RECORDS: &str = "chaos-records";
-/// The file with the highest value whose task may end. It keeps the batch from outrunning the schedule.
-const LIMIT: &str = "chaos-limit";
-/// The file without which the first task fails.
-const FIXED: &str = "chaos-fixed";
+/// The file to which each attempt appends its start and end events.
+const EVENTS_FILE: &str = "chaos-records";
+/// The file that contains the highest task number that may finish. The limit keeps the batch from outrunning the
+/// schedule.
+const FINISH_LIMIT_FILE: &str = "chaos-limit";
+/// The first task fails unless this file exists.
+const FIRST_TASK_FIXED_FILE: &str = "chaos-fixed";
 
-/// Creates the shared files.
-pub(super) fn prepare(rig: &Rig) {
-    for host in rig.hosts() {
-        let records = host.etc_ssh().join(RECORDS);
-        fs::write(&records, "").unwrap();
-        fs::set_permissions(&records, Permissions::from_mode(0o666)).unwrap();
+/// Creates an empty, world-writable [`EVENTS_FILE`] on each host.
+pub(super) fn create_event_files(testbed: &Testbed) {
+    for host in testbed.hosts() {
+        let path = host.etc_ssh_dir().join(EVENTS_FILE);
+        fs::write(&path, "").unwrap();
+        fs::set_permissions(&path, Permissions::from_mode(0o666)).unwrap();
     }
 }
 
-/// The script for `titan map -s`. It uses shell builtins where it can, to save CPU time.
-pub(super) fn script(schedule: &Schedule) -> String {
-    let seconds: Vec<String> =
+/// Returns the script for `titan map -s`. The script prefers shell builtins, to save CPU time.
+pub(super) fn task_script(schedule: &ChaosSchedule) -> String {
+    let sleep_secs: Vec<String> =
         schedule.task_durations.iter().map(|duration| format!("{:.3}", duration.as_secs_f64())).collect();
-    let record =
-        |event: &str| format!("read now idle </proc/uptime; echo {event} $task $host $$ $now >>/etc/ssh/{RECORDS}");
-    let task = if schedule.input == Input::Values { "{}" } else { "{#}" };
-    let [read_inputs, write_outputs] = data::commands(schedule);
+    let log_event =
+        |kind: &str| format!("read now idle </proc/uptime; echo {kind} $task $host $$ $now >>/etc/ssh/{EVENTS_FILE}");
+    let task_placeholder = if schedule.input_mode == InputMode::Values { "{}" } else { "{#}" };
+    let [prologue, epilogue] = data::prologue_and_epilogue(schedule);
     format!(
-        "task={task}; test $task != 1 || test -e /etc/ssh/{FIXED} || exit 1; \
-         read host </proc/sys/kernel/hostname; {}; {read_inputs}; set -- 0 {}; shift $task; sleep $1; \
-         until read limit </etc/ssh/{LIMIT} && test $task -le $limit; do sleep 0.1; done; \
-         {write_outputs}; {}",
-        record("start"),
-        seconds.join(" "),
-        record("end")
+        "task={task_placeholder}; test $task != 1 || test -e /etc/ssh/{FIRST_TASK_FIXED_FILE} || exit 1; \
+         read host </proc/sys/kernel/hostname; {}; {prologue}; set -- 0 {}; shift $task; sleep $1; \
+         until read limit </etc/ssh/{FINISH_LIMIT_FILE} && test $task -le $limit; do sleep 0.1; done; \
+         {epilogue}; {}",
+        log_event("start"),
+        sleep_secs.join(" "),
+        log_event("end")
     )
 }
 
-/// Lets the tasks up to that value end.
-pub(super) fn set_limit(rig: &Rig, limit: usize) {
-    rig.hosts().iter().for_each(|host| fs::write(host.etc_ssh().join(LIMIT), format!("{limit}\n")).unwrap());
+/// Allows the tasks numbered up to `limit` to finish.
+pub(super) fn set_finish_limit(testbed: &Testbed, limit: usize) {
+    testbed
+        .hosts()
+        .iter()
+        .for_each(|host| fs::write(host.etc_ssh_dir().join(FINISH_LIMIT_FILE), format!("{limit}\n")).unwrap());
 }
 
-/// Lets the first task succeed.
-pub(super) fn fix(rig: &Rig) {
-    rig.hosts().iter().for_each(|host| fs::write(host.etc_ssh().join(FIXED), "").unwrap());
+/// Allows the first task to succeed.
+pub(super) fn fix_first_task(testbed: &Testbed) {
+    testbed.hosts().iter().for_each(|host| fs::write(host.etc_ssh_dir().join(FIRST_TASK_FIXED_FILE), "").unwrap());
 }
 
-/// The records of all hosts, in order of time.
-pub(super) fn records(rig: &Rig) -> Vec<Record> {
-    let mut records = Vec::new();
-    for host in rig.hosts() {
-        let text = fs::read_to_string(host.etc_ssh().join(RECORDS)).unwrap();
-        // A task may be writing the last line.
+/// Reads the events from all hosts, sorted by time.
+pub(super) fn read_events(testbed: &Testbed) -> Vec<TaskEvent> {
+    let mut events = Vec::new();
+    for host in testbed.hosts() {
+        let text = fs::read_to_string(host.etc_ssh_dir().join(EVENTS_FILE)).unwrap();
+        // Skip an incomplete last line, which a task may still be writing.
         let lines = text.split_inclusive('\n').filter(|line| line.ends_with('\n'));
-        records.extend(lines.map(|line| Record::parse(line).unwrap_or_else(|| panic!("invalid record: {line}"))));
+        events.extend(lines.map(|line| TaskEvent::parse(line).unwrap_or_else(|| panic!("invalid task event: {line}"))));
     }
-    records.sort_by_key(|record| record.time);
-    records
+    events.sort_by_key(|event| event.time);
+    events
 }
 
-/// The time on the clock that the tasks use. All hosts share it.
+/// Returns the system uptime, which all hosts share and which tasks use to timestamp their events.
 pub(super) fn now() -> Duration {
     let text = fs::read_to_string("/proc/uptime").unwrap();
     text.split(' ').next().and_then(parse_uptime).expect("/proc/uptime starts with a number of seconds")

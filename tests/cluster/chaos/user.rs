@@ -1,64 +1,69 @@
-//! The user of a run: starts, interrupts and collects titan commands, and keeps a transcript of them.
+//! Simulates the user of a chaos run, who starts, interrupts and waits for titan commands.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use titan_tests::scene::Scene;
-use titan_tests::test_env::running::send_signal;
-use titan_tests::test_env::{Outcome, PATIENCE, Running};
-use titan_tests::testbed::{Signal, holds_within, wait_until};
+use titan_tests::test_cluster::TestCluster;
+use titan_tests::test_env::process::send_signal;
+use titan_tests::test_env::{ProcessOutput, TestProcess, WAIT_TIMEOUT};
+use titan_tests::testbed::{Signal, poll_until, wait_until};
 
 use super::data;
-use super::schedule::MANAGERS;
+use super::schedule::MANAGER_HOSTS;
 use super::tasks::now;
 
-/// The exit code with which titan reports a bug.
+/// The exit code of an internal error in titan.
 const EXIT_BUG: i32 = 70;
 /// The exit code of a foreground process whose batch was detached.
 const EXIT_DETACHED: i32 = 1;
 
 /// A titan command that runs in the background.
-struct Command {
-    name: String,
-    process: Running,
+struct BackgroundCommand {
+    description: String,
+    process: TestProcess,
 }
 
-impl Command {
+impl BackgroundCommand {
     fn has_exited(&mut self) -> bool {
-        self.process.has_ended()
+        self.process.has_exited()
     }
 
-    fn signal(&mut self, signal: Signal) {
-        // After a process has been waited for, its pid may belong to another one.
+    fn send_signal(&mut self, signal: Signal) {
+        // Once a process has been reaped, its PID may be reused by another process.
         if !self.has_exited() {
             send_signal(self.process.pid(), signal);
         }
     }
 }
 
-pub(super) struct User<'s> {
-    scene: &'s Scene,
+/// The titan commands that the user has started, and their output so far.
+pub(super) struct SimulatedUser<'s> {
+    cluster: &'s TestCluster,
     /// The process that runs the batch until it is detached.
-    foreground: Option<Command>,
-    detach: Option<Command>,
-    /// The viewer, and when to interrupt it.
-    viewer: Option<(Command, Option<Instant>)>,
-    queries: Vec<Command>,
+    foreground: Option<BackgroundCommand>,
+    /// The running `titan detach` command.
+    detach: Option<BackgroundCommand>,
+    /// The running `titan attach` command (the viewer), and when to interrupt it, if ever.
+    viewer: Option<(BackgroundCommand, Option<Instant>)>,
+    /// The read-only commands that have been started.
+    queries: Vec<BackgroundCommand>,
     is_detached: bool,
-    /// What the foreground processes have printed, and what the viewers have printed after them.
+    /// The concatenated stdout of all foreground processes.
     foreground_output: String,
+    /// The concatenated stdout of all viewers.
     viewer_output: String,
-    /// What one more `titan attach` prints once the batch is downloaded.
+    /// The stdout of a final `titan attach` that runs after the batch has been downloaded.
     replayed_output: String,
+    /// A timestamped log of the run, for the failure report.
     pub(super) transcript: Vec<String>,
 }
 
-impl<'s> User<'s> {
-    pub(super) fn new(scene: &'s Scene) -> Self {
+impl<'s> SimulatedUser<'s> {
+    pub(super) fn new(cluster: &'s TestCluster) -> Self {
         Self {
-            scene,
+            cluster,
             foreground: None,
             detach: None,
             viewer: None,
@@ -71,8 +76,8 @@ impl<'s> User<'s> {
         }
     }
 
-    pub(super) fn log(&mut self, text: &str) {
-        self.transcript.push(format!("{:.2} {}", now().as_secs_f64(), text.trim_end()));
+    pub(super) fn log(&mut self, message: &str) {
+        self.transcript.push(format!("{:.2} {}", now().as_secs_f64(), message.trim_end()));
     }
 
     pub(super) fn is_detached(&self) -> bool {
@@ -83,43 +88,45 @@ impl<'s> User<'s> {
         self.detach.is_some()
     }
 
-    /// True if `titan detach` has said that it waits for the tasks of a host that it cannot take over.
-    pub(super) fn detach_waits_for_tasks(&self) -> bool {
+    /// Returns `true` if `titan detach` has reported that it is waiting for tasks that the detached batch cannot take
+    /// over.
+    pub(super) fn is_detach_waiting_for_tasks(&self) -> bool {
         self.detach.as_ref().is_some_and(|detach| detach.process.stderr().contains("cannot take over tasks"))
     }
 
-    /// Runs a command to its end.
-    pub(super) fn run(&mut self, arguments: &[&str]) -> Outcome {
-        let command = self.spawn(arguments);
-        self.collect(command)
+    /// Runs titan and waits for it to exit.
+    pub(super) fn run_titan(&mut self, args: &[&str]) -> ProcessOutput {
+        let command = self.spawn(args);
+        self.wait_for_exit(command)
     }
 
-    pub(super) fn start_batch(&mut self, arguments: &[&str], stdin: Stdio) {
-        let command = self.spawn_with_stdin(arguments, stdin);
-        if arguments.contains(&"--detach") {
-            self.collect(command).expect(0);
+    pub(super) fn start_batch(&mut self, args: &[&str], stdin: Stdio) {
+        let command = self.spawn_with_stdin(args, stdin);
+        if args.contains(&"--detach") {
+            self.wait_for_exit(command).assert_exit_code(0);
         } else {
             self.foreground = Some(command);
         }
     }
 
-    /// The tasks whose output the user got, whether they read what all viewers printed or only the replay.
-    pub(super) fn printed(&self) -> BTreeSet<usize> {
-        let [viewed, replayed] = [&self.viewer_output, &self.replayed_output]
-            .map(|output| data::printed(&format!("{}{output}", self.foreground_output)));
-        &viewed & &replayed
+    /// Returns the tasks whose stdout the user received. Unless a foreground process printed a task's line, the line
+    /// must appear both in the viewers' output and in the replay.
+    pub(super) fn printed_tasks(&self) -> BTreeSet<usize> {
+        let [live_tasks, replayed_tasks] = [&self.viewer_output, &self.replayed_output]
+            .map(|output| data::parse_printed_tasks(&format!("{}{output}", self.foreground_output)));
+        &live_tasks & &replayed_tasks
     }
 
-    pub(super) fn start_query(&mut self, arguments: &[&str]) {
-        let query = self.spawn(arguments);
+    pub(super) fn start_query(&mut self, args: &[&str]) {
+        let query = self.spawn(args);
         self.queries.push(query);
     }
 
     pub(super) fn kill_foreground(&mut self) {
         if let Some(mut foreground) = self.foreground.take() {
-            foreground.signal(Signal::KILL);
-            self.collect_output(foreground);
-            // Its last line may be incomplete.
+            foreground.send_signal(Signal::KILL);
+            self.wait_for_foreground(foreground);
+            // The killed process may have left an incomplete last line.
             self.foreground_output.push('\n');
         }
     }
@@ -127,49 +134,54 @@ impl<'s> User<'s> {
     /// Starts `titan detach`, unless one is running.
     pub(super) fn start_detach(&mut self) {
         if self.detach.is_none() {
-            self.detach = Some(self.spawn(&["detach", "--managers", &MANAGERS.join(",")]));
+            self.detach = Some(self.spawn(&["detach", "--managers", &MANAGER_HOSTS.join(",")]));
         }
     }
 
-    /// Returns the exit code of `titan detach` if it exits within that time.
+    /// Waits for `titan detach` and returns its exit code. Returns `None` on timeout, or if no detach is running.
     pub(super) fn wait_for_detach(&mut self, timeout: Duration) -> Option<i32> {
-        let detach = self.detach.take_if(|detach| holds_within(timeout, || detach.has_exited()))?;
-        Some(self.collect(detach).code)
+        let detach = self.detach.take_if(|detach| poll_until(timeout, || detach.has_exited()))?;
+        Some(self.wait_for_exit(detach).exit_code)
     }
 
     pub(super) fn kill_detach(&mut self) {
         if let Some(mut detach) = self.detach.take() {
-            detach.signal(Signal::KILL);
-            self.collect(detach);
+            detach.send_signal(Signal::KILL);
+            self.wait_for_exit(detach);
         }
     }
 
-    /// Attaches a viewer for that time, unless there is one or the batch is not detached.
+    /// Attaches a viewer for `duration`. Does nothing if a viewer is already attached or the batch is not detached.
     pub(super) fn attach_for(&mut self, duration: Duration) {
         if self.is_detached && self.viewer.is_none() {
             self.viewer = Some((self.spawn(&["attach"]), Some(Instant::now() + duration)));
         }
     }
 
-    /// Attaches a new viewer that stays until the end. This is how a user restarts the daemons of rebooted hosts.
+    /// Replaces the viewer with one that has no deadline. Attaching also restarts the daemons of rebooted hosts.
     pub(super) fn reattach(&mut self) {
         self.interrupt_viewer();
         self.viewer = Some((self.spawn(&["attach"]), None));
     }
 
-    /// Collects the commands that have exited, and resumes a batch that nothing runs. The batch must be unfinished.
+    /// Reaps the commands that have exited, and resumes the batch if it is neither running nor detached. The batch must
+    /// be unfinished.
     pub(super) fn poll(&mut self) {
-        if self.viewer.as_ref().is_some_and(|(_, deadline)| deadline.is_some_and(|it| it <= Instant::now())) {
+        if self.viewer.as_ref().is_some_and(|(_, deadline)| deadline.is_some_and(|deadline| deadline <= Instant::now()))
+        {
             self.interrupt_viewer();
         }
         self.wait_for_detach(Duration::ZERO);
         if self.is_detached || self.detach.is_some() {
             return;
         }
-        if let Some(foreground) = self.foreground.take_if(Command::has_exited) {
-            let code = self.collect_output(foreground);
-            assert!(self.has_daemon_file(), "the foreground process exited with {code}, but the batch is not detached");
-            assert_eq!(code, EXIT_DETACHED, "the exit code of the foreground process");
+        if let Some(foreground) = self.foreground.take_if(BackgroundCommand::has_exited) {
+            let exit_code = self.wait_for_foreground(foreground);
+            assert!(
+                self.has_daemon_file(),
+                "the foreground process exited with {exit_code}, but the batch is not detached"
+            );
+            assert_eq!(exit_code, EXIT_DETACHED, "unexpected exit code of the foreground process");
         }
         if self.foreground.is_none() {
             self.is_detached = self.has_daemon_file();
@@ -179,72 +191,76 @@ impl<'s> User<'s> {
         }
     }
 
-    /// Waits for all commands, downloads the results, and returns the batch's exit code. The tasks must be free to end.
+    /// Waits for all commands, downloads the results, and returns the batch's exit code. All tasks must be allowed to
+    /// finish.
+    ///
+    /// Returns `None` if the batch was cancelled while it was neither running nor detached.
     pub(super) fn finish(&mut self, is_cancelled: bool) -> Option<i32> {
         self.interrupt_viewer();
         for command in std::mem::take(&mut self.queries).into_iter().chain(self.detach.take()) {
-            self.collect(command);
+            self.wait_for_exit(command);
         }
-        let foreground_code = self.foreground.take().map(|foreground| self.collect_output(foreground));
+        let foreground_exit_code = self.foreground.take().map(|foreground| self.wait_for_foreground(foreground));
         if self.is_detached || self.has_daemon_file() {
-            let download = self.run(&["attach"]);
-            self.viewer_output += &download.text();
-            self.replayed_output = self.run(&["attach"]).text();
-            Some(download.code)
-        } else if foreground_code.is_none() && !is_cancelled {
-            let resumed = self.spawn(&["resume"]);
-            Some(self.collect_output(resumed))
+            let download = self.run_titan(&["attach"]);
+            self.viewer_output += &download.stdout_text();
+            self.replayed_output = self.run_titan(&["attach"]).stdout_text();
+            Some(download.exit_code)
+        } else if foreground_exit_code.is_none() && !is_cancelled {
+            let command = self.spawn(&["resume"]);
+            Some(self.wait_for_foreground(command))
         } else {
-            foreground_code
+            foreground_exit_code
         }
     }
 
-    /// Resumes the batch, and waits until the new process owns it. Otherwise the next command could take the batch first.
+    /// Resumes the batch, and waits until the new process owns it. Otherwise, the next command could take over the
+    /// batch first.
     fn resume(&mut self) {
-        let mut resumed = self.spawn(&["resume"]);
-        wait_until(PATIENCE, "the batch is resumed", || {
-            resumed.has_exited() || self.scene.status()["pid"] == resumed.process.pid()
+        let mut command = self.spawn(&["resume"]);
+        wait_until(WAIT_TIMEOUT, "the batch is resumed", || {
+            command.has_exited() || self.cluster.batch_status()["pid"] == command.process.pid()
         });
-        self.foreground = Some(resumed);
+        self.foreground = Some(command);
     }
 
     fn interrupt_viewer(&mut self) {
         if let Some((mut viewer, _)) = self.viewer.take() {
-            viewer.signal(Signal::INT);
-            let output = self.collect(viewer).text();
-            self.viewer_output += &output;
+            viewer.send_signal(Signal::INT);
+            let stdout = self.wait_for_exit(viewer).stdout_text();
+            self.viewer_output += &stdout;
         }
     }
 
-    /// True if the batch directory lists the batch's daemons.
+    /// Returns `true` if the batch directory contains the list of host daemons, which means that the batch is detached.
     fn has_daemon_file(&self) -> bool {
-        let batches = fs::read_dir(self.scene.rig.laptop().state_dir().join("titan/batches"));
-        batches.into_iter().flatten().flatten().any(|batch| batch.path().join("deputies.json").exists())
+        let batch_dirs = fs::read_dir(self.cluster.testbed.client().state_dir().join("titan/batches"));
+        batch_dirs.into_iter().flatten().flatten().any(|entry| entry.path().join("deputies.json").exists())
     }
 
-    fn spawn(&mut self, arguments: &[&str]) -> Command {
-        self.spawn_with_stdin(arguments, Stdio::null())
+    fn spawn(&mut self, args: &[&str]) -> BackgroundCommand {
+        self.spawn_with_stdin(args, Stdio::null())
     }
 
-    fn spawn_with_stdin(&mut self, arguments: &[&str], stdin: Stdio) -> Command {
-        let name = format!("titan {:.40}", arguments.join(" "));
-        self.log(&format!("started: {name}"));
-        let process = Running::start(self.scene.titan(arguments).stdin(stdin));
-        Command { name, process }
+    fn spawn_with_stdin(&mut self, args: &[&str], stdin: Stdio) -> BackgroundCommand {
+        let description = format!("titan {:.40}", args.join(" "));
+        self.log(&format!("started: {description}"));
+        let process = TestProcess::spawn(self.cluster.titan_command(args).stdin(stdin));
+        BackgroundCommand { description, process }
     }
 
-    /// Waits for a command. Faults may make it fail, but never crash.
-    fn collect(&mut self, command: Command) -> Outcome {
-        let outcome = command.process.wait();
-        self.log(&format!("exit code {}: {}\n{}", outcome.code, command.name, outcome.stderr));
-        assert!(outcome.code != EXIT_BUG && !outcome.stderr.contains("panicked"), "{} crashed", command.name);
-        outcome
+    /// Waits for a command and logs its result. A fault may make the command fail, but must never make it crash.
+    fn wait_for_exit(&mut self, command: BackgroundCommand) -> ProcessOutput {
+        let output = command.process.wait();
+        self.log(&format!("exit code {}: {}\n{}", output.exit_code, command.description, output.stderr));
+        assert!(output.exit_code != EXIT_BUG && !output.stderr.contains("panicked"), "{} crashed", command.description);
+        output
     }
 
-    /// Waits for a foreground process, and returns its exit code.
-    fn collect_output(&mut self, command: Command) -> i32 {
-        let outcome = self.collect(command);
-        self.foreground_output += &outcome.text();
-        outcome.code
+    /// Waits for a foreground process, stores its stdout, and returns its exit code.
+    fn wait_for_foreground(&mut self, command: BackgroundCommand) -> i32 {
+        let output = self.wait_for_exit(command);
+        self.foreground_output += &output.stdout_text();
+        output.exit_code
     }
 }

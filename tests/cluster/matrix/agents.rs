@@ -1,121 +1,133 @@
-//! The fault matrix: agents, their watchers and the processes that carry their bytes die or stand still.
+//! Faults that kill or freeze an agent, its watcher, or the processes that carry its connection.
 
 use std::time::Duration;
-use titan_tests::fault_case::stage::AGENT;
-use titan_tests::fault_case::{Pace, Recovery, Row, Stage};
-use titan_tests::scene::{CLEAN_SPAN, SHORT_LEASE};
+use titan_tests::fault_case::fault_run::AGENT_PATTERN;
+use titan_tests::fault_case::{ExpectedRecovery, FaultCase, FaultRun, TimeoutProfile};
+use titan_tests::test_cluster::{CLEANUP_TIMEOUT, SHORT_LEASE};
 use titan_tests::testbed::{Signal, wait_until};
 
-/// Longest wait for an agent that stands still: it ends soon after its lease.
-const AFTER_LEASE: Duration = SHORT_LEASE.saturating_add(CLEAN_SPAN);
-/// Text in the command lines of an agent and of the process that watches over it.
-const WATCHER: &str = " detached ";
+/// How long to wait for a frozen agent to be killed, which happens soon after its lease expires.
+const LEASE_EXPIRY_TIMEOUT: Duration = SHORT_LEASE.saturating_add(CLEANUP_TIMEOUT);
+/// A substring of the command lines of both an agent and its watcher.
+const DETACHED_PATTERN: &str = " detached ";
 
 titan_tests::matrix_tests! {
     agent_sigkilled: commands, kernels;
     watcher_sigkilled: commands, kernels;
     bridge_sigkilled: commands, kernels;
     ssh_client_sigkilled: commands, kernels;
-    agent_sigstopped_continued_before_its_lease: commands;
-    agent_sigstopped_continued_before_its_lease_reruns_tiles: kernels;
-    agent_sigstopped_continued_after_its_lease: commands, kernels;
-    cached_agent_removed_then_the_connection_lost: commands, kernels;
-    cached_agent_removed_then_the_agent_sigkilled: commands, kernels;
+    agent_frozen_within_lease: commands;
+    agent_frozen_within_lease_reruns_tiles: kernels;
+    agent_frozen_past_lease: commands, kernels;
+    cached_agent_removed_then_connection_lost: commands, kernels;
+    cached_agent_removed_then_agent_sigkilled: commands, kernels;
 }
 
-fn agent_sigkilled() -> Row {
-    Row { recovery: Recovery::NewAttempt, ..Row::new(|stage| drop(stage.host("beta").kill(AGENT))) }
+fn agent_sigkilled() -> FaultCase {
+    FaultCase {
+        recovery: ExpectedRecovery::NewAttempt,
+        ..FaultCase::new(|run| drop(run.host("beta").kill_matching(AGENT_PATTERN)))
+    }
 }
 
-fn watcher_sigkilled() -> Row {
-    Row { recovery: Recovery::NewAttempt, ..Row::new(kill_watcher) }
+fn watcher_sigkilled() -> FaultCase {
+    FaultCase { recovery: ExpectedRecovery::NewAttempt, ..FaultCase::new(kill_watcher) }
 }
 
-fn bridge_sigkilled() -> Row {
-    Row::new(kill_bridge)
+fn bridge_sigkilled() -> FaultCase {
+    FaultCase::new(kill_bridge)
 }
 
-fn ssh_client_sigkilled() -> Row {
-    Row::new(kill_ssh)
+fn ssh_client_sigkilled() -> FaultCase {
+    FaultCase::new(kill_ssh_client)
 }
 
-fn agent_sigstopped_continued_before_its_lease() -> Row {
-    Row::with_silent_host(|stage| {
-        stop_agent(stage);
-        stage.run().wait_for("beta is UNHEALTHY", |events| events.was("beta", "unhealthy"));
-        stage.host("beta").thaw(AGENT);
-        stage.restart_clock();
+fn agent_frozen_within_lease() -> FaultCase {
+    FaultCase::with_unresponsive_host(|run| {
+        freeze_agent(run);
+        run.titan().wait_for_events("beta is UNHEALTHY", |events| events.host_was_in_state("beta", "unhealthy"));
+        run.host("beta").thaw_matching(AGENT_PATTERN);
+        run.restart_recovery_timer();
     })
 }
 
-fn agent_sigstopped_continued_before_its_lease_reruns_tiles() -> Row {
-    Row::with_rerun_tiles(|stage| {
-        stop_agent(stage);
-        stage.wait_until_tried_again();
-        stage.host("beta").thaw(AGENT);
-        stage.wait_until_healthy("beta");
+fn agent_frozen_within_lease_reruns_tiles() -> FaultCase {
+    FaultCase::with_rerun_tiles(|run| {
+        freeze_agent(run);
+        run.wait_for_retries();
+        run.host("beta").thaw_matching(AGENT_PATTERN);
+        run.wait_until_healthy("beta");
     })
 }
 
-fn agent_sigstopped_continued_after_its_lease() -> Row {
-    Row {
-        pace: Pace::Hasty,
-        recovery: Recovery::NewAttempt,
-        ..Row::new(|stage| {
-            let stopped = stop_agent(stage);
-            stage.wait_until_tried_again();
-            let has_ended = || !stage.host("beta").processes().iter().any(|process| process.pid == stopped);
-            wait_until(AFTER_LEASE, "the watcher ends it", has_ended);
-            stage.host("beta").thaw(AGENT);
+fn agent_frozen_past_lease() -> FaultCase {
+    FaultCase {
+        timeouts: TimeoutProfile::ShortLease,
+        recovery: ExpectedRecovery::NewAttempt,
+        ..FaultCase::new(|run| {
+            let agent_pid = freeze_agent(run);
+            run.wait_for_retries();
+            let has_exited = || !run.host("beta").processes().iter().any(|process| process.pid == agent_pid);
+            wait_until(LEASE_EXPIRY_TIMEOUT, "the watcher has killed the agent", has_exited);
+            run.host("beta").thaw_matching(AGENT_PATTERN);
         })
     }
 }
 
-fn cached_agent_removed_then_the_connection_lost() -> Row {
-    Row::new(|stage| {
-        remove_cached_agent(stage);
-        kill_ssh(stage);
+fn cached_agent_removed_then_connection_lost() -> FaultCase {
+    FaultCase::new(|run| {
+        remove_cached_agent(run);
+        kill_ssh_client(run);
     })
 }
 
-fn cached_agent_removed_then_the_agent_sigkilled() -> Row {
-    Row {
-        recovery: Recovery::NewAttempt,
-        ..Row::new(|stage| {
-            remove_cached_agent(stage);
-            stage.host("beta").kill(AGENT);
+fn cached_agent_removed_then_agent_sigkilled() -> FaultCase {
+    FaultCase {
+        recovery: ExpectedRecovery::NewAttempt,
+        ..FaultCase::new(|run| {
+            remove_cached_agent(run);
+            run.host("beta").kill_matching(AGENT_PATTERN);
         })
     }
 }
 
-fn kill_watcher(stage: &mut Stage) {
-    let host = stage.host("beta");
+fn kill_watcher(run: &mut FaultRun) {
+    let host = run.host("beta");
     let mut watchers = host.processes();
-    watchers.retain(|process| process.line().contains(WATCHER) && !process.line().ends_with(AGENT));
-    assert_eq!(watchers.len(), 1, "one for each agent: {watchers:?}");
+    watchers.retain(|process| {
+        process.command_line().contains(DETACHED_PATTERN) && !process.command_line().ends_with(AGENT_PATTERN)
+    });
+    assert_eq!(watchers.len(), 1, "expected one watcher: {watchers:?}");
     host.exec(&format!("kill -KILL {}", watchers[0].pid));
 }
 
-fn kill_bridge(stage: &mut Stage) {
-    let host = stage.host("beta");
+fn kill_bridge(run: &mut FaultRun) {
+    let host = run.host("beta");
     let mut bridges = host.processes();
-    bridges.retain(|process| process.line().contains("/agent-") && !process.line().contains(WATCHER));
-    assert_eq!(bridges.len(), 1, "one for each connection: {bridges:?}");
+    bridges.retain(|process| {
+        process.command_line().contains("/agent-") && !process.command_line().contains(DETACHED_PATTERN)
+    });
+    assert_eq!(bridges.len(), 1, "expected one bridge: {bridges:?}");
     host.exec(&format!("kill -KILL {}", bridges[0].pid));
 }
 
-fn kill_ssh(stage: &mut Stage) {
-    let killed = stage.scene.rig.laptop().signal("-- beta", Signal::KILL);
-    assert!(!killed.is_empty(), "there is an ssh to beta: {:?}", stage.scene.rig.laptop().processes());
+fn kill_ssh_client(run: &mut FaultRun) {
+    let ssh_clients = run.cluster.testbed.client().signal_matching("-- beta", Signal::KILL);
+    assert!(
+        !ssh_clients.is_empty(),
+        "no ssh client is connected to beta: {:?}",
+        run.cluster.testbed.client().processes()
+    );
 }
 
-fn stop_agent(stage: &mut Stage) -> u32 {
-    let stopped = stage.host("beta").freeze(AGENT);
-    assert_eq!(stopped.len(), 1, "one agent: {stopped:?}");
-    stopped[0].pid
+/// Sends SIGSTOP to beta's agent, and returns its PID.
+fn freeze_agent(run: &mut FaultRun) -> u32 {
+    let agents = run.host("beta").freeze_matching(AGENT_PATTERN);
+    assert_eq!(agents.len(), 1, "expected one agent: {agents:?}");
+    agents[0].pid
 }
 
-fn remove_cached_agent(stage: &mut Stage) {
-    let removed = stage.host("beta").exec_as_worker("ls .cache/titan/agent-* && rm .cache/titan/agent-*");
-    assert!(removed.status.success(), "{}", String::from_utf8_lossy(&removed.stderr));
+fn remove_cached_agent(run: &mut FaultRun) {
+    let output = run.host("beta").exec_as_worker("ls .cache/titan/agent-* && rm .cache/titan/agent-*");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }

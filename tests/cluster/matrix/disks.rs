@@ -1,150 +1,159 @@
-//! The fault matrix: disks are full or read-only, on hosts and on the laptop.
+//! Faults in which a disk is full or read-only, on a host or on the client.
 
-use titan_tests::fault_case::stage::open_gate_on;
-use titan_tests::fault_case::{Pace, Recovery, Row, Stage};
-use titan_tests::testbed::{Home, HostSpec, Rig};
+use titan_tests::fault_case::fault_run::unblock_tasks_on;
+use titan_tests::fault_case::{ExpectedRecovery, FaultCase, FaultRun, TimeoutProfile};
+use titan_tests::testbed::{HomeKind, HostSpec, Testbed};
+
+use super::{EXIT_CANNOT_WRITE, EXIT_TASKS_FAILED};
 
 titan_tests::matrix_tests! {
     home_read_only: commands, kernels;
     home_full_at_bootstrap: commands, kernels;
-    all_of_a_hosts_disks_full_at_bootstrap: commands, kernels;
-    hosts_disk_full_during_tasks: commands;
-    hosts_disk_full_during_tasks_without_effect: kernels;
-    hosts_disk_full_while_output_waits_for_a_connection: commands, kernels;
-    local_disk_full_then_resumed: commands, kernels;
+    all_host_disks_full_at_bootstrap: commands, kernels;
+    host_disk_full_during_tasks: commands;
+    host_disk_full_during_kernel_tasks: kernels;
+    host_disk_full_while_disconnected: commands, kernels;
+    client_disk_full_then_resumed: commands, kernels;
 }
 
-fn home_read_only() -> Row {
-    Row { rig: read_only_home, ..Row::new(|stage| assert_agent_is_in(stage, "/var/tmp")) }
+fn home_read_only() -> FaultCase {
+    FaultCase {
+        create_testbed: testbed_with_read_only_home,
+        ..FaultCase::new(|run| assert_agent_installed_in(run, "/var/tmp"))
+    }
 }
 
-fn home_full_at_bootstrap() -> Row {
-    Row { rig: full_home, ..Row::new(|stage| assert_agent_is_in(stage, "/var/tmp")) }
+fn home_full_at_bootstrap() -> FaultCase {
+    FaultCase {
+        create_testbed: testbed_with_full_home,
+        ..FaultCase::new(|run| assert_agent_installed_in(run, "/var/tmp"))
+    }
 }
 
-fn all_of_a_hosts_disks_full_at_bootstrap() -> Row {
-    Row {
-        rig: no_space_at_all,
-        struck: &["alpha"],
-        ..Row::new(|stage| {
-            stage.run().wait_for("beta is given up", |events| events.was("beta", "down"));
-            let said = stage.run().events().to_string();
-            assert!(said.contains("cannot install the agent in any directory"), "{said}");
-            stage.restart_clock();
+fn all_host_disks_full_at_bootstrap() -> FaultCase {
+    FaultCase {
+        create_testbed: testbed_with_all_disks_full,
+        affected_hosts: &["alpha"],
+        ..FaultCase::new(|run| {
+            run.titan().wait_for_events("beta is down", |events| events.host_was_in_state("beta", "down"));
+            let events = run.titan().events().to_string();
+            assert!(events.contains("cannot install the agent in any directory"), "{events}");
+            run.restart_recovery_timer();
         })
     }
 }
 
-fn hosts_disk_full_during_tasks() -> Row {
-    Row {
-        recovery: Recovery::NewAttempt,
-        ends: "head -c 1000000 /dev/zero > large || exit 9",
-        ..Row::new(fill_until_tasks_have_failed)
+fn host_disk_full_during_tasks() -> FaultCase {
+    FaultCase {
+        recovery: ExpectedRecovery::NewAttempt,
+        after_unblock_script: "head -c 1000000 /dev/zero > large || exit 9",
+        ..FaultCase::new(fill_host_disks_then_retry_failed)
     }
 }
 
-fn hosts_disk_full_during_tasks_without_effect() -> Row {
-    Row { mend: remove_ballast, ..Row::new(fill) }
+/// Kernel tasks are expected to be unaffected by a full disk.
+fn host_disk_full_during_kernel_tasks() -> FaultCase {
+    FaultCase { cleanup: remove_ballast, ..FaultCase::new(fill_host_disks) }
 }
 
-fn hosts_disk_full_while_output_waits_for_a_connection() -> Row {
-    Row {
-        pace: Pace::Watchful,
-        script: "seq {} 300000; echo {} >&2",
-        mend: remove_ballast,
-        ..Row::new(|stage| {
-            fill(stage);
-            let host = stage.host("beta");
+fn host_disk_full_while_disconnected() -> FaultCase {
+    FaultCase {
+        timeouts: TimeoutProfile::ShortHealthTimeout,
+        task_script: "seq {} 300000; echo {} >&2",
+        cleanup: remove_ballast,
+        ..FaultCase::new(|run| {
+            fill_host_disks(run);
+            let host = run.host("beta");
             host.stop_sshd();
-            host.end_sessions();
-            // alpha stays blocked: alone it could end the batch during the outage.
-            open_gate_on(stage.host("beta"));
-            stage.run().wait_for("beta is UNHEALTHY", |events| events.was("beta", "unhealthy"));
-            // The clock starts before sshd does: when sshd is seen to listen, titan may have gone on already.
-            stage.restart_clock();
-            stage.host("beta").start_sshd();
+            host.kill_ssh_sessions();
+            // Keep alpha blocked, or it could finish the batch alone during the outage.
+            unblock_tasks_on(run.host("beta"));
+            run.titan().wait_for_events("beta is UNHEALTHY", |events| events.host_was_in_state("beta", "unhealthy"));
+            // Restart the timer first, because titan may reconnect before `start_sshd` returns.
+            run.restart_recovery_timer();
+            run.host("beta").start_sshd();
         })
     }
 }
 
-fn local_disk_full_then_resumed() -> Row {
-    Row {
-        rig: small_state_folder,
-        recovery: Recovery::NewAttempt,
-        script: "seq {} 100000; echo {} >&2",
-        ..Row::new(fill_the_laptop)
+fn client_disk_full_then_resumed() -> FaultCase {
+    FaultCase {
+        create_testbed: testbed_with_small_state_dir,
+        recovery: ExpectedRecovery::NewAttempt,
+        task_script: "seq {} 100000; echo {} >&2",
+        ..FaultCase::new(fill_client_disk_then_resume)
     }
 }
 
-fn beta_with(home: Home) -> Rig {
-    Rig::of([HostSpec::new("alpha"), HostSpec::new("beta").home(home)])
+fn testbed_with_beta_home(home: HomeKind) -> Testbed {
+    Testbed::with_hosts([HostSpec::new("alpha"), HostSpec::new("beta").home(home)])
 }
 
-fn read_only_home() -> Rig {
-    beta_with(Home::ReadOnly)
+fn testbed_with_read_only_home() -> Testbed {
+    testbed_with_beta_home(HomeKind::ReadOnly)
 }
 
-fn full_home() -> Rig {
-    beta_with(Home::Full)
+fn testbed_with_full_home() -> Testbed {
+    testbed_with_beta_home(HomeKind::Full)
 }
 
-/// Two hosts, of which beta has no room for an agent anywhere.
-fn no_space_at_all() -> Rig {
-    let rig = beta_with(Home::Full);
-    let line = "for folder in /tmp /var/tmp /dev/shm /run; do mount -o remount,size=64k $folder; done";
-    assert!(rig.exec("beta", line).status.success(), "what is mounted there can be made small");
-    rig
+/// Creates a testbed with two hosts, where beta has no space for the agent in any directory.
+fn testbed_with_all_disks_full() -> Testbed {
+    let testbed = testbed_with_beta_home(HomeKind::Full);
+    let script = "for folder in /tmp /var/tmp /dev/shm /run; do mount -o remount,size=64k $folder; done";
+    assert!(testbed.exec("beta", script).status.success(), "failed to shrink the temporary file systems");
+    testbed
 }
 
-fn assert_agent_is_in(stage: &mut Stage, folder: &str) {
-    let files = stage.host("beta").files();
-    let agent = files.iter().find(|path| path.to_string_lossy().contains("/agent-"));
-    assert!(agent.is_some_and(|path| path.starts_with(folder)), "{agent:?}");
+fn assert_agent_installed_in(run: &mut FaultRun, dir: &str) {
+    let files = run.host("beta").files();
+    let agent_path = files.iter().find(|path| path.to_string_lossy().contains("/agent-"));
+    assert!(agent_path.is_some_and(|path| path.starts_with(dir)), "{agent_path:?}");
 }
 
-/// Fills all places where beta's tasks can write.
-fn fill(stage: &mut Stage) {
-    let fill = "mount -o remount,size=8m /tmp && mount -o remount,size=32m /var/tmp; mount -o remount,size=8m /dev/shm; \
-                for folder in /tmp /var/tmp /dev/shm; do head -c 100m /dev/zero > $folder/ballast; done; true";
-    stage.host("beta").exec(fill);
-    let free = stage.host("beta").exec("echo x > /tmp/one-more || echo full");
-    assert_eq!(String::from_utf8_lossy(&free.stdout).trim(), "full");
-    stage.host("beta").exec("rm -f /tmp/one-more");
+/// Fills every file system that beta's tasks can write to with a file named `ballast`.
+fn fill_host_disks(run: &mut FaultRun) {
+    let script = "mount -o remount,size=8m /tmp && mount -o remount,size=32m /var/tmp; mount -o remount,size=8m /dev/shm; \
+                  for folder in /tmp /var/tmp /dev/shm; do head -c 100m /dev/zero > $folder/ballast; done; true";
+    run.host("beta").exec(script);
+    let probe = run.host("beta").exec("echo x > /tmp/one-more || echo full");
+    assert_eq!(String::from_utf8_lossy(&probe.stdout).trim(), "full");
+    run.host("beta").exec("rm -f /tmp/one-more");
 }
 
-fn remove_ballast(stage: &Stage) {
-    stage.host("beta").exec("rm -f /tmp/ballast /var/tmp/ballast /dev/shm/ballast");
+fn remove_ballast(run: &FaultRun) {
+    run.host("beta").exec("rm -f /tmp/ballast /var/tmp/ballast /dev/shm/ballast");
 }
 
-fn fill_until_tasks_have_failed(stage: &mut Stage) {
-    fill(stage);
-    stage.open_gate();
-    stage.end_titan(1);
-    remove_ballast(stage);
-    stage.restart_clock();
-    stage.retry();
+fn fill_host_disks_then_retry_failed(run: &mut FaultRun) {
+    fill_host_disks(run);
+    run.unblock_tasks();
+    run.wait_for_titan_exit(EXIT_TASKS_FAILED);
+    remove_ballast(run);
+    run.restart_recovery_timer();
+    run.resume_with_retry_failed();
 }
 
-/// Two hosts, and a laptop whose state folder is a small file system of its own.
-fn small_state_folder() -> Rig {
-    let rig = Rig::new(2);
-    let folder = rig.laptop().state_dir();
-    let line = "mkdir -p \"$1\" && mount -t tmpfs -o size=32m,mode=700 none \"$1\"";
-    let mounted = rig.command("sh").args(["-c", line, "sh"]).arg(folder).status();
-    assert!(mounted.is_ok_and(|status| status.success()), "the laptop can mount");
-    rig
+/// Creates a testbed with two hosts, where the client's state directory is a small tmpfs.
+fn testbed_with_small_state_dir() -> Testbed {
+    let testbed = Testbed::new(2);
+    let dir = testbed.client().state_dir();
+    let script = "mkdir -p \"$1\" && mount -t tmpfs -o size=32m,mode=700 none \"$1\"";
+    let mount_status = testbed.command("sh").args(["-c", script, "sh"]).arg(dir).status();
+    assert!(mount_status.is_ok_and(|status| status.success()), "failed to mount a tmpfs on the client");
+    testbed
 }
 
-fn fill_the_laptop(stage: &mut Stage) {
-    let folder = stage.scene.rig.laptop().state_dir();
-    let shell = |stage: &Stage, line: &str| {
-        let _ = stage.scene.rig.command("sh").args(["-c", line, "sh"]).arg(&folder).output();
+fn fill_client_disk_then_resume(run: &mut FaultRun) {
+    let dir = run.cluster.testbed.client().state_dir();
+    let run_sh = |run: &FaultRun, script: &str| {
+        let _ = run.cluster.testbed.command("sh").args(["-c", script, "sh"]).arg(&dir).output();
     };
-    shell(stage, "head -c 100m /dev/zero > \"$1/ballast\"");
-    stage.open_gate();
-    stage.end_titan(4);
-    shell(stage, "rm \"$1/ballast\"");
-    stage.strike_unfinished_tasks();
-    stage.restart_clock();
-    stage.resume();
+    run_sh(run, "head -c 100m /dev/zero > \"$1/ballast\"");
+    run.unblock_tasks();
+    run.wait_for_titan_exit(EXIT_CANNOT_WRITE);
+    run_sh(run, "rm \"$1/ballast\"");
+    run.mark_unfinished_tasks_affected();
+    run.restart_recovery_timer();
+    run.resume();
 }

@@ -1,162 +1,178 @@
-//! The fault matrix: hosts go and come, share what they have, or can't be used.
+//! Faults that affect entire hosts: power failures, clock jumps, shared home directories, concurrent batches and
+//! incompatible agents.
 
 use std::time::Duration;
 
-use titan_tests::fault_case::batch::NOTES;
-use titan_tests::fault_case::stage::prepare;
-use titan_tests::fault_case::{Kind, Pace, Recovery, Row, Stage, version};
-use titan_tests::scene::{ClusterText, Run, Scene};
-use titan_tests::testbed::{Home, Host, HostSpec, Rig};
+use titan_tests::fault_case::batch::MARKER_DIR;
+use titan_tests::fault_case::fault_run::create_marker_dir;
+use titan_tests::fault_case::{ExpectedRecovery, FaultCase, FaultRun, TestWorkload, TimeoutProfile, version};
+use titan_tests::test_cluster::{BatchProcess, ClusterFileBuilder, TestCluster};
+use titan_tests::testbed::{HomeKind, HostSpec, TestHost, Testbed};
 
-const THREE: [&str; 3] = ["alpha", "beta", "gamma"];
+use super::EXIT_NO_WORKERS;
+
+const THREE_HOSTS: [&str; 3] = ["alpha", "beta", "gamma"];
 
 titan_tests::matrix_tests! {
-    host_powered_off_for_ever: commands, kernels;
-    host_powered_off_and_on: commands, kernels;
-    all_hosts_powered_off_then_one_on_resumed: commands, kernels;
-    all_hosts_powered_off_one_on_again_while_titan_waits: commands, kernels;
-    hosts_clock_jumps_by_hours_forward_and_back: commands, kernels;
-    agent_sigkilled_where_three_hosts_share_a_home: commands, kernels;
-    all_sshd_sessions_killed_where_three_hosts_share_a_home: commands, kernels;
-    a_second_batch_on_the_same_hosts: commands, kernels;
-    an_agent_of_another_version: commands, kernels;
+    host_powered_off_permanently: commands, kernels;
+    host_rebooted: commands, kernels;
+    all_hosts_powered_off_then_resumed_on_one: commands, kernels;
+    all_hosts_powered_off_while_titan_waits_for_one: commands, kernels;
+    host_clock_jumps_forward_and_back: commands, kernels;
+    agent_sigkilled_with_shared_home: commands, kernels;
+    all_ssh_sessions_killed_with_shared_home: commands, kernels;
+    concurrent_batch_on_same_hosts: commands, kernels;
+    agent_version_mismatch: commands, kernels;
 }
 
-fn host_powered_off_for_ever() -> Row {
-    Row {
-        pace: Pace::Hasty,
-        recovery: Recovery::NewAttempt,
-        ..Row::new(|stage| {
-            stage.host("beta").power_off();
-            stage.open_gate();
+fn host_powered_off_permanently() -> FaultCase {
+    FaultCase {
+        timeouts: TimeoutProfile::ShortLease,
+        recovery: ExpectedRecovery::NewAttempt,
+        ..FaultCase::new(|run| {
+            run.host("beta").power_off();
+            run.unblock_tasks();
         })
     }
 }
 
-fn host_powered_off_and_on() -> Row {
-    Row {
-        pace: Pace::Watchful,
-        recovery: Recovery::NewAttempt,
-        ..Row::new(|stage| {
-            stage.host("beta").power_off();
-            stage.host("beta").power_on();
-            prepare(stage.host("beta"));
+fn host_rebooted() -> FaultCase {
+    FaultCase {
+        timeouts: TimeoutProfile::ShortHealthTimeout,
+        recovery: ExpectedRecovery::NewAttempt,
+        ..FaultCase::new(|run| {
+            run.host("beta").power_off();
+            run.host("beta").power_on();
+            create_marker_dir(run.host("beta"));
         })
     }
 }
 
-fn all_hosts_powered_off_then_one_on_resumed() -> Row {
-    Row {
-        pace: Pace::Hasty,
-        recovery: Recovery::NewAttempt,
-        struck: &["alpha", "beta"],
-        ..Row::new(|stage| {
-            stage.scene.rig.hosts().iter().for_each(Host::power_off);
-            stage.end_titan(3);
-            stage.host("alpha").power_on();
-            prepare(stage.host("alpha"));
-            stage.restart_clock();
-            stage.resume();
+fn all_hosts_powered_off_then_resumed_on_one() -> FaultCase {
+    FaultCase {
+        timeouts: TimeoutProfile::ShortLease,
+        recovery: ExpectedRecovery::NewAttempt,
+        affected_hosts: &["alpha", "beta"],
+        ..FaultCase::new(|run| {
+            run.cluster.testbed.hosts().iter().for_each(TestHost::power_off);
+            run.wait_for_titan_exit(EXIT_NO_WORKERS);
+            run.host("alpha").power_on();
+            create_marker_dir(run.host("alpha"));
+            run.restart_recovery_timer();
+            run.resume();
         })
     }
 }
 
-fn all_hosts_powered_off_one_on_again_while_titan_waits() -> Row {
-    Row {
-        pace: Pace::Hasty,
-        recovery: Recovery::NewAttempt,
-        struck: &["alpha", "beta"],
-        options: &["--wait-for-hosts", "10m"],
-        ..Row::new(|stage| {
-            stage.scene.rig.hosts().iter().for_each(Host::power_off);
-            stage.run().wait_for("titan says that it waits", |events| {
-                events.text().contains("no host is available; waiting up to ")
+fn all_hosts_powered_off_while_titan_waits_for_one() -> FaultCase {
+    FaultCase {
+        timeouts: TimeoutProfile::ShortLease,
+        recovery: ExpectedRecovery::NewAttempt,
+        affected_hosts: &["alpha", "beta"],
+        extra_args: &["--wait-for-hosts", "10m"],
+        ..FaultCase::new(|run| {
+            run.cluster.testbed.hosts().iter().for_each(TestHost::power_off);
+            run.titan().wait_for_events("titan is waiting for hosts", |events| {
+                events.messages().contains("no host is available; waiting up to ")
             });
-            stage.host("alpha").power_on();
-            stage.open_gate();
-            stage.restart_clock();
+            run.host("alpha").power_on();
+            run.unblock_tasks();
+            run.restart_recovery_timer();
         })
     }
 }
 
-fn hosts_clock_jumps_by_hours_forward_and_back() -> Row {
-    Row {
-        cluster: beta_with_another_clock,
-        pace: Pace::Watchful,
-        mend: Stage::assert_beta_stayed_healthy,
-        ..Row::new(|stage| {
-            for seconds in [5 * 3_600, -10 * 3_600] {
-                stage.host("beta").exec(&format!("echo {seconds} > {NOTES}/clock"));
-                stage.lasts(Duration::from_secs(4));
+fn host_clock_jumps_forward_and_back() -> FaultCase {
+    FaultCase {
+        create_cluster_file: cluster_file_with_fake_clock,
+        timeouts: TimeoutProfile::ShortHealthTimeout,
+        cleanup: FaultRun::assert_beta_stayed_healthy,
+        ..FaultCase::new(|run| {
+            for offset_secs in [5 * 3_600, -10 * 3_600] {
+                run.host("beta").exec(&format!("echo {offset_secs} > {MARKER_DIR}/clock"));
+                run.hold_fault_for(Duration::from_secs(4));
             }
-            let agents = stage.host("beta").exec("grep -l clock.so /proc/[0-9]*/maps | wc -l");
-            assert!(String::from_utf8_lossy(&agents.stdout).trim() != "0", "no process has another clock");
-            stage.restart_clock();
+            let preload_count = run.host("beta").exec("grep -l clock.so /proc/[0-9]*/maps | wc -l");
+            assert!(
+                String::from_utf8_lossy(&preload_count.stdout).trim() != "0",
+                "no process has loaded the fake clock"
+            );
+            run.restart_recovery_timer();
         })
     }
 }
 
-fn agent_sigkilled_where_three_hosts_share_a_home() -> Row {
-    Row {
-        rig: three_with_one_home,
-        recovery: Recovery::NewAttempt,
-        ..Row::new(|stage| {
-            drop(stage.host("beta").kill(titan_tests::fault_case::stage::AGENT));
+fn agent_sigkilled_with_shared_home() -> FaultCase {
+    FaultCase {
+        create_testbed: testbed_with_shared_home,
+        recovery: ExpectedRecovery::NewAttempt,
+        ..FaultCase::new(|run| {
+            drop(run.host("beta").kill_matching(titan_tests::fault_case::fault_run::AGENT_PATTERN));
         })
     }
 }
 
-fn all_sshd_sessions_killed_where_three_hosts_share_a_home() -> Row {
-    Row {
-        rig: three_with_one_home,
-        struck: &THREE,
-        ..Row::new(|stage| {
-            stage.scene.rig.hosts().iter().for_each(Host::end_sessions);
+fn all_ssh_sessions_killed_with_shared_home() -> FaultCase {
+    FaultCase {
+        create_testbed: testbed_with_shared_home,
+        affected_hosts: &THREE_HOSTS,
+        ..FaultCase::new(|run| {
+            run.cluster.testbed.hosts().iter().for_each(TestHost::kill_ssh_sessions);
         })
     }
 }
 
-fn a_second_batch_on_the_same_hosts() -> Row {
-    Row { struck: &["alpha", "beta"], ..Row::new(run_another) }
+fn concurrent_batch_on_same_hosts() -> FaultCase {
+    FaultCase { affected_hosts: &["alpha", "beta"], ..FaultCase::new(run_concurrent_batch) }
 }
 
-fn an_agent_of_another_version() -> Row {
-    Row {
-        cluster: beta_with_another_version,
-        struck: &["alpha"],
-        ..Row::new(|stage| {
-            stage.run().wait_for("beta is given up", |events| events.was("beta", "down"));
-            let said = stage.run().events().to_string();
-            assert!(said.contains("build both from the same source"), "{said}");
-            stage.restart_clock();
+fn agent_version_mismatch() -> FaultCase {
+    FaultCase {
+        create_cluster_file: cluster_file_with_mismatched_agent,
+        affected_hosts: &["alpha"],
+        ..FaultCase::new(|run| {
+            run.titan().wait_for_events("beta is down", |events| events.host_was_in_state("beta", "down"));
+            let events = run.titan().events().to_string();
+            assert!(events.contains("build both from the same source"), "{events}");
+            run.restart_recovery_timer();
         })
     }
 }
 
-fn three_with_one_home() -> Rig {
-    Rig::of(THREE.map(|name| HostSpec::new(name).home(Home::Shared)))
+fn testbed_with_shared_home() -> Testbed {
+    Testbed::with_hosts(THREE_HOSTS.map(|name| HostSpec::new(name).home(HomeKind::Shared)))
 }
 
-/// Runs a batch of the other kind, from its beginning to its end.
-fn run_another(stage: &mut Stage) {
-    let kind = if stage.kind == Kind::Command { Kind::Kernel } else { Kind::Command };
-    let another = stage.another_batch(kind);
-    let mut run = Run::start(stage.scene.titan(&another.words), another.out.clone());
-    run.wait_for("it is in the middle of tasks", |events| !events.completed().is_empty());
-    stage.restart_clock();
-    stage.open_gate();
-    stage.wait_until_it_goes_on();
-    run.finish().assert_code(0);
-    assert!(another.kind.read_results(&another.out) == another.whole, "what it would be alone");
+/// Runs a second batch, with the other workload, to completion on the same hosts.
+fn run_concurrent_batch(run: &mut FaultRun) {
+    let other_workload =
+        if run.workload == TestWorkload::Command { TestWorkload::Kernel } else { TestWorkload::Command };
+    let other_batch = run.prepare_batch(other_workload);
+    let mut other_process =
+        BatchProcess::spawn(run.cluster.titan_command(&other_batch.args), other_batch.results_path.clone());
+    other_process
+        .wait_for_events("the second batch has completed a task", |events| !events.completed_tasks().is_empty());
+    run.restart_recovery_timer();
+    run.unblock_tasks();
+    run.wait_for_original_attempts();
+    other_process.finish().assert_exit_code(0);
+    assert!(
+        other_batch.workload.read_results(&other_batch.results_path) == other_batch.expected_results,
+        "the second batch has wrong results"
+    );
 }
 
-fn beta_with_another_version(scene: &Scene, faults: &str) -> ClusterText {
-    let agent = version::other_than_this(&scene.rig.laptop().work_dir());
-    ClusterText::new().host("alpha", faults).host_line("beta", faults, &format!("agent = {agent:?}"))
+fn cluster_file_with_mismatched_agent(cluster: &TestCluster, faults: &str) -> ClusterFileBuilder {
+    let agent_path = version::write_patched_titan(&cluster.testbed.client().work_dir());
+    ClusterFileBuilder::new().host("alpha", faults).host_with_setting(
+        "beta",
+        faults,
+        &format!("agent = {agent_path:?}"),
+    )
 }
 
-/// C source of a clock that jumps: the date that programs read is off by the number of seconds in a file.
-const CLOCK: &str = r#"
+/// C source of an `LD_PRELOAD` library that shifts the wall clock by the number of seconds in `/run/matrix/clock`.
+const FAKE_CLOCK_SOURCE: &str = r#"
 #define _GNU_SOURCE
 #include <fcntl.h>
 #include <stdlib.h>
@@ -193,12 +209,17 @@ time_t time(time_t *place) {
 }
 "#;
 
-/// A cluster in which all that runs on beta for titan has a clock of its own.
-fn beta_with_another_clock(scene: &Scene, faults: &str) -> ClusterText {
-    let beta = scene.rig.host("beta");
-    prepare(beta);
-    let made = beta.exec(&format!("cc -shared -fPIC -o {NOTES}/clock.so -x c - <<'END'\n{CLOCK}\nEND"));
-    assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
-    let shell = format!("exec env LD_PRELOAD={NOTES}/clock.so /bin/sh");
-    ClusterText::new().host("alpha", faults).command("beta", &["ssh", "-oBatchMode=yes", "beta", &shell], faults)
+/// Returns a cluster file in which all of titan's processes on beta preload [`FAKE_CLOCK_SOURCE`].
+fn cluster_file_with_fake_clock(cluster: &TestCluster, faults: &str) -> ClusterFileBuilder {
+    let beta = cluster.testbed.host("beta");
+    create_marker_dir(beta);
+    let cc_output =
+        beta.exec(&format!("cc -shared -fPIC -o {MARKER_DIR}/clock.so -x c - <<'END'\n{FAKE_CLOCK_SOURCE}\nEND"));
+    assert!(cc_output.status.success(), "{}", String::from_utf8_lossy(&cc_output.stderr));
+    let shell_command = format!("exec env LD_PRELOAD={MARKER_DIR}/clock.so /bin/sh");
+    ClusterFileBuilder::new().host("alpha", faults).command_host(
+        "beta",
+        &["ssh", "-oBatchMode=yes", "beta", &shell_command],
+        faults,
+    )
 }

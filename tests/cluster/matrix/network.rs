@@ -1,293 +1,329 @@
-//! The fault matrix: ssh servers and networks fail for a while, or are bad.
+//! Faults in SSH servers and the network: outages, partitions, packet loss, slow links and corrupted data.
 
 use std::path::Path;
 use std::time::Duration;
-use titan_tests::fault_case::stage::open_gate_on;
-use titan_tests::fault_case::{Kind, Pace, Recovery, Row, Stage, by_ssh};
-use titan_tests::scene::{CLEAN_SPAN, ClusterText, Scene};
-use titan_tests::test_env::PATIENCE;
-use titan_tests::testbed::{Host, Signal, holds_within, wait_until};
+use titan_tests::fault_case::fault_run::unblock_tasks_on;
+use titan_tests::fault_case::{ExpectedRecovery, FaultCase, FaultRun, TestWorkload, TimeoutProfile, ssh_cluster_file};
+use titan_tests::test_cluster::{CLEANUP_TIMEOUT, ClusterFileBuilder, TestCluster};
+use titan_tests::test_env::WAIT_TIMEOUT;
+use titan_tests::testbed::{Signal, TestHost, poll_until, wait_until};
 
-/// File in the work directory that blocks logins to beta.
-const LOGIN_BLOCKER: &str = "login-blocked";
-/// Program that carries bytes late, or damages them.
-const WIRE: &str = env!("CARGO_BIN_EXE_wire");
+use super::EXIT_SIGINT;
+
+/// A file in the client's working directory that blocks logins to beta while it exists.
+const LOGIN_BLOCKER_FILE: &str = "login-blocked";
+/// The path of a proxy that delays or corrupts traffic.
+const WIRE_PROXY: &str = env!("CARGO_BIN_EXE_wire");
+/// The trigger file that makes [`WIRE_PROXY`] corrupt traffic to the host.
+const CORRUPT_TO_HOST_FILE: &str = "there";
+/// The trigger file that makes [`WIRE_PROXY`] corrupt traffic from the host.
+const CORRUPT_FROM_HOST_FILE: &str = "back";
 
 titan_tests::matrix_tests! {
-    sshd_restarted_without_its_sessions: commands, kernels;
-    sshd_killed_with_its_sessions_started_again: commands, kernels;
-    partition_of_5_s: commands, kernels;
-    partition_longer_than_unhealthy_after: commands;
-    partition_longer_than_unhealthy_after_reruns_tiles: kernels;
-    partition_longer_than_the_lease: commands, kernels;
-    one_way_partition_to_the_host: commands;
-    one_way_partition_from_the_host: commands;
-    one_way_partition_to_the_host_reruns_tiles: kernels;
-    one_way_partition_from_the_host_reruns_tiles: kernels;
+    sshd_restarted_with_sessions_intact: commands, kernels;
+    sshd_restarted_with_sessions_killed: commands, kernels;
+    brief_partition: commands, kernels;
+    partition_past_health_timeout: commands;
+    partition_past_health_timeout_reruns_tiles: kernels;
+    partition_past_lease: commands, kernels;
+    inbound_partition: commands;
+    outbound_partition: commands;
+    inbound_partition_reruns_tiles: kernels;
+    outbound_partition_reruns_tiles: kernels;
     packet_loss: commands, kernels;
-    titan_sigkilled_resumed_and_interrupted_before_it_has_reached_a_host: commands, kernels;
-    titan_interrupted_while_a_host_is_cut_off_resumed_the_host_comes_back: commands;
+    resumed_titan_interrupted_before_host_reconnects: commands, kernels;
+    titan_interrupted_and_resumed_during_partition: commands;
     partition_while_output_spills_to_disk: commands;
-    laptop_suspended: commands, kernels;
-    laptops_network_switched_off_for_6_s: commands, kernels;
+    client_suspended: commands, kernels;
+    client_network_briefly_down: commands, kernels;
     high_latency: commands, kernels;
     slow_link_with_large_results: commands, kernels;
-    a_corrupted_frame_to_the_host: commands, kernels;
-    a_corrupted_frame_from_the_host: commands, kernels;
+    corrupted_frame_to_host: commands, kernels;
+    corrupted_frame_from_host: commands, kernels;
 }
 
-fn sshd_restarted_without_its_sessions() -> Row {
-    Row::new(|stage| {
-        stage.host("beta").stop_sshd();
-        stage.host("beta").start_sshd();
+fn sshd_restarted_with_sessions_intact() -> FaultCase {
+    FaultCase::new(|run| {
+        run.host("beta").stop_sshd();
+        run.host("beta").start_sshd();
     })
 }
 
-fn sshd_killed_with_its_sessions_started_again() -> Row {
-    Row::new(|stage| {
-        stage.host("beta").stop_sshd();
-        stage.host("beta").end_sessions();
-        stage.host("beta").start_sshd();
+fn sshd_restarted_with_sessions_killed() -> FaultCase {
+    FaultCase::new(|run| {
+        run.host("beta").stop_sshd();
+        run.host("beta").kill_ssh_sessions();
+        run.host("beta").start_sshd();
     })
 }
 
-fn partition_of_5_s() -> Row {
-    Row::new(|stage| {
-        stage.host("beta").cut();
-        stage.lasts(Duration::from_secs(5));
-        heal(stage);
+fn brief_partition() -> FaultCase {
+    FaultCase::new(|run| {
+        run.host("beta").partition();
+        run.hold_fault_for(Duration::from_secs(5));
+        heal_partition(run);
     })
 }
 
-fn partition_longer_than_unhealthy_after() -> Row {
-    Row::with_silent_host(|stage| {
-        stage.host("beta").cut();
-        wait_until_unhealthy(stage);
-        heal(stage);
+fn partition_past_health_timeout() -> FaultCase {
+    FaultCase::with_unresponsive_host(|run| {
+        run.host("beta").partition();
+        wait_until_unhealthy(run);
+        heal_partition(run);
     })
 }
 
-fn partition_longer_than_unhealthy_after_reruns_tiles() -> Row {
-    Row::with_rerun_tiles(|stage| {
-        stage.host("beta").cut();
-        stage.wait_until_tried_again();
-        heal(stage);
-        stage.wait_until_healthy("beta");
+fn partition_past_health_timeout_reruns_tiles() -> FaultCase {
+    FaultCase::with_rerun_tiles(|run| {
+        run.host("beta").partition();
+        run.wait_for_retries();
+        heal_partition(run);
+        run.wait_until_healthy("beta");
     })
 }
 
-fn partition_longer_than_the_lease() -> Row {
-    Row {
-        pace: Pace::Hasty,
-        recovery: Recovery::NewAttempt,
-        ..Row::new(|stage| {
-            stage.host("beta").cut();
-            stage.run().wait_for("beta's session is given up", |events| events.was("beta", "restarting"));
-            stage.wait_until_tried_again();
-            let left = stage.host("beta").processes();
-            let is_twice = stage.kind == Kind::Command && !left.is_empty();
-            assert!(!is_twice, "tried again while it may still run: {left:?}");
-            heal(stage);
+fn partition_past_lease() -> FaultCase {
+    FaultCase {
+        timeouts: TimeoutProfile::ShortLease,
+        recovery: ExpectedRecovery::NewAttempt,
+        ..FaultCase::new(|run| {
+            run.host("beta").partition();
+            run.titan().wait_for_events("beta's agent is considered lost", |events| {
+                events.host_was_in_state("beta", "restarting")
+            });
+            run.wait_for_retries();
+            let processes = run.host("beta").processes();
+            let may_run_twice = run.workload == TestWorkload::Command && !processes.is_empty();
+            assert!(!may_run_twice, "a task was retried while its first attempt may still be running: {processes:?}");
+            heal_partition(run);
         })
     }
 }
 
-fn one_way_partition_to_the_host() -> Row {
-    Row::with_silent_host(cut_inbound)
+fn inbound_partition() -> FaultCase {
+    FaultCase::with_unresponsive_host(drop_inbound_packets_then_heal)
 }
 
-fn one_way_partition_from_the_host() -> Row {
-    Row::with_silent_host(cut_outbound)
+fn outbound_partition() -> FaultCase {
+    FaultCase::with_unresponsive_host(drop_outbound_packets_then_heal)
 }
 
-fn one_way_partition_to_the_host_reruns_tiles() -> Row {
-    Row::with_rerun_tiles(cut_inbound)
+fn inbound_partition_reruns_tiles() -> FaultCase {
+    FaultCase::with_rerun_tiles(drop_inbound_packets_then_heal)
 }
 
-fn one_way_partition_from_the_host_reruns_tiles() -> Row {
-    Row::with_rerun_tiles(cut_outbound)
+fn outbound_partition_reruns_tiles() -> FaultCase {
+    FaultCase::with_rerun_tiles(drop_outbound_packets_then_heal)
 }
 
-fn packet_loss() -> Row {
-    Row {
-        script: "seq {} 20000; echo {} >&2",
-        mend: |stage| stage.host("beta").lose_nothing(),
-        ..Row::new(|stage| {
-            stage.host("beta").lose(20).expect("the kernel has cls_bpf");
-            wait_until(PATIENCE, "beta retransmits", || retransmissions(stage) > 0);
+fn packet_loss() -> FaultCase {
+    FaultCase {
+        task_script: "seq {} 20000; echo {} >&2",
+        cleanup: |run| run.host("beta").clear_packet_filters(),
+        ..FaultCase::new(|run| {
+            run.host("beta").set_packet_loss(20).expect("the kernel must support cls_bpf");
+            wait_until(WAIT_TIMEOUT, "beta retransmits", || retransmission_count(run) > 0);
         })
     }
 }
 
-fn titan_sigkilled_resumed_and_interrupted_before_it_has_reached_a_host() -> Row {
-    Row {
-        cluster: with_blockable_login,
-        recovery: Recovery::NewAttempt,
-        ..Row::new(|stage| {
-            stage.kill_titan();
-            let blocker = stage.scene.write(LOGIN_BLOCKER, "");
-            stage.resume();
-            stage.run().wait_for("alpha is reached", |events| events.was("alpha", "healthy"));
-            stage.run().signal(Signal::INT);
-            stage.run().wait_for("titan stops", |events| events.text().contains("stopping"));
-            let events = stage.run().events();
-            assert!(!events.was("beta", "healthy"), "beta was reached before the signal: {events}");
-            std::fs::remove_file(blocker).unwrap();
-            drop(stage.end_titan(130));
-            let left = || stage.scene.rig.hosts().iter().flat_map(Host::processes).collect::<Vec<_>>();
-            assert!(holds_within(CLEAN_SPAN, || left().is_empty()), "agents wait for their lease: {:?}", left());
-            stage.resume();
+fn resumed_titan_interrupted_before_host_reconnects() -> FaultCase {
+    FaultCase {
+        create_cluster_file: cluster_file_with_blockable_login,
+        recovery: ExpectedRecovery::NewAttempt,
+        ..FaultCase::new(|run| {
+            run.kill_titan();
+            let blocker_path = run.cluster.write(LOGIN_BLOCKER_FILE, "");
+            run.resume();
+            run.titan().wait_for_events("alpha is healthy", |events| events.host_was_in_state("alpha", "healthy"));
+            run.titan().send_signal(Signal::INT);
+            run.titan().wait_for_events("titan is stopping", |events| events.messages().contains("stopping"));
+            let events = run.titan().events();
+            assert!(!events.host_was_in_state("beta", "healthy"), "beta connected before the signal: {events}");
+            std::fs::remove_file(blocker_path).unwrap();
+            drop(run.wait_for_titan_exit(EXIT_SIGINT));
+            let host_processes =
+                || run.cluster.testbed.hosts().iter().flat_map(TestHost::processes).collect::<Vec<_>>();
+            assert!(
+                poll_until(CLEANUP_TIMEOUT, || host_processes().is_empty()),
+                "agents must exit without waiting for their lease: {:?}",
+                host_processes()
+            );
+            run.resume();
         })
     }
 }
 
-fn titan_interrupted_while_a_host_is_cut_off_resumed_the_host_comes_back() -> Row {
-    Row::with_silent_host(|stage| {
-        stage.host("beta").cut();
-        stage.run().signal(Signal::INT);
-        drop(stage.end_titan(130));
-        stage.resume();
-        stage.run().wait_for("alpha is reached", |events| events.was("alpha", "healthy"));
-        stage.run().wait_for("beta is tried in vain", |events| events.was("beta", "starting"));
-        // The system goes on trying to deliver what the first titan has said at its end, which would stop tasks. So
-        // these connections are ended before the host comes back.
-        stage.host("beta").end_sessions();
-        heal(stage);
+fn titan_interrupted_and_resumed_during_partition() -> FaultCase {
+    FaultCase::with_unresponsive_host(|run| {
+        run.host("beta").partition();
+        run.titan().send_signal(Signal::INT);
+        drop(run.wait_for_titan_exit(EXIT_SIGINT));
+        run.resume();
+        run.titan().wait_for_events("alpha is healthy", |events| events.host_was_in_state("alpha", "healthy"));
+        run.titan().wait_for_events("titan is trying to connect to beta", |events| {
+            events.host_was_in_state("beta", "starting")
+        });
+        // TCP keeps retransmitting the first titan's shutdown message, which would stop beta's tasks. Kill the old
+        // connections before the partition heals.
+        run.host("beta").kill_ssh_sessions();
+        heal_partition(run);
     })
 }
 
-fn partition_while_output_spills_to_disk() -> Row {
-    Row {
-        script: "seq {} 1000000; echo {} >&2",
-        mend: |stage| drop(stage.host("beta").exec("umount /var/tmp && rmdir ~worker/disk")),
-        ..Row::new(|stage| {
-            // All other places there are in memory.
-            let mount = "mkdir -m 1777 ~worker/disk && mount --bind ~worker/disk /var/tmp && stat -f -c %T /var/tmp";
-            let kind = stage.host("beta").exec(mount).stdout;
-            assert!(!kind.is_empty() && !kind.starts_with(b"tmpfs"), "{}", String::from_utf8_lossy(&kind));
-            stage.host("beta").cut();
-            open_gate_on(stage.host("beta"));
-            let prints = || stage.host("beta").processes().iter().any(|process| process.line().contains("seq "));
-            wait_until(PATIENCE, "what printed on beta has ended though nobody listens", || !prints());
-            heal(stage);
+fn partition_while_output_spills_to_disk() -> FaultCase {
+    FaultCase {
+        task_script: "seq {} 1000000; echo {} >&2",
+        cleanup: |run| drop(run.host("beta").exec("umount /var/tmp && rmdir ~worker/disk")),
+        ..FaultCase::new(|run| {
+            // The agent needs a real disk to spill to, but the host's temporary directories are all in memory.
+            let mount_script =
+                "mkdir -m 1777 ~worker/disk && mount --bind ~worker/disk /var/tmp && stat -f -c %T /var/tmp";
+            let fs_type = run.host("beta").exec(mount_script).stdout;
+            assert!(!fs_type.is_empty() && !fs_type.starts_with(b"tmpfs"), "{}", String::from_utf8_lossy(&fs_type));
+            run.host("beta").partition();
+            unblock_tasks_on(run.host("beta"));
+            let is_task_printing =
+                || run.host("beta").processes().iter().any(|process| process.command_line().contains("seq "));
+            wait_until(WAIT_TIMEOUT, "beta's tasks have finished printing despite the partition", || {
+                !is_task_printing()
+            });
+            heal_partition(run);
         })
     }
 }
 
-fn laptop_suspended() -> Row {
-    Row { struck: &["alpha", "beta"], options: &["--unhealthy-after", "8s"], ..Row::new(sleep) }
+fn client_suspended() -> FaultCase {
+    FaultCase {
+        affected_hosts: &["alpha", "beta"],
+        extra_args: &["--unhealthy-after", "8s"],
+        ..FaultCase::new(suspend_client)
+    }
 }
 
-fn laptops_network_switched_off_for_6_s() -> Row {
-    Row {
-        struck: &["alpha", "beta"],
-        ..Row::new(|stage| {
-            let switch =
-                |state| assert!(stage.scene.rig.command("ip").args(["link", "set", "br0", state]).status().is_ok());
-            switch("down");
-            stage.lasts(Duration::from_secs(6));
-            switch("up");
-            stage.restart_clock();
+fn client_network_briefly_down() -> FaultCase {
+    FaultCase {
+        affected_hosts: &["alpha", "beta"],
+        ..FaultCase::new(|run| {
+            let set_link_state =
+                |state| assert!(run.cluster.testbed.command("ip").args(["link", "set", "br0", state]).status().is_ok());
+            set_link_state("down");
+            run.hold_fault_for(Duration::from_secs(6));
+            set_link_state("up");
+            run.restart_recovery_timer();
         })
     }
 }
 
-fn high_latency() -> Row {
-    Row { cluster: late, ..Row::new(|_| {}) }
+fn high_latency() -> FaultCase {
+    FaultCase { create_cluster_file: cluster_file_with_latency, ..FaultCase::new(|_| {}) }
 }
 
-fn slow_link_with_large_results() -> Row {
-    Row {
-        pace: Pace::Watchful,
-        script: "seq {} 20000; echo {} >&2",
-        mend: Stage::assert_beta_stayed_healthy,
-        ..Row::new(|stage| {
-            stage.host("beta").limit_rate(1000).expect("the kernel has tbf");
+fn slow_link_with_large_results() -> FaultCase {
+    FaultCase {
+        timeouts: TimeoutProfile::ShortHealthTimeout,
+        task_script: "seq {} 20000; echo {} >&2",
+        cleanup: FaultRun::assert_beta_stayed_healthy,
+        ..FaultCase::new(|run| {
+            run.host("beta").limit_bandwidth(1000).expect("the kernel must support tbf");
         })
     }
 }
 
-fn a_corrupted_frame_to_the_host() -> Row {
-    Row { cluster: damaged, ..Row::new(|stage| damage(stage, "there")) }
-}
-
-fn a_corrupted_frame_from_the_host() -> Row {
-    Row { cluster: damaged, ..Row::new(|stage| damage(stage, "back")) }
-}
-
-fn sleep(stage: &mut Stage) {
-    stage.scene.rig.laptop().signal("ssh", Signal::STOP);
-    stage.scene.rig.hosts().iter().for_each(Host::cut);
-    stage.run().signal(Signal::STOP);
-    stage.lasts(Duration::from_secs(12));
-    stage.scene.rig.hosts().iter().for_each(Host::heal);
-    stage.scene.rig.laptop().signal("ssh", Signal::CONT);
-    stage.run().signal(Signal::CONT);
-    stage.restart_clock();
-}
-
-fn heal(stage: &mut Stage) {
-    stage.host("beta").heal();
-    stage.restart_clock_once();
-}
-
-fn wait_until_unhealthy(stage: &mut Stage) {
-    stage.run().wait_for("beta is UNHEALTHY", |events| events.was("beta", "unhealthy"));
-}
-
-fn cut_inbound(stage: &mut Stage) {
-    stage.host("beta").cut_inbound().expect("the kernel has cls_bpf");
-    last_until_titan_acts(stage);
-}
-
-fn cut_outbound(stage: &mut Stage) {
-    stage.host("beta").cut_outbound().expect("the kernel has cls_bpf");
-    last_until_titan_acts(stage);
-}
-
-fn last_until_titan_acts(stage: &mut Stage) {
-    match stage.kind {
-        Kind::Command => wait_until_unhealthy(stage),
-        Kind::Kernel => stage.wait_until_tried_again(),
+fn corrupted_frame_to_host() -> FaultCase {
+    FaultCase {
+        create_cluster_file: cluster_file_with_corrupting_proxy,
+        ..FaultCase::new(|run| corrupt_one_bit(run, CORRUPT_TO_HOST_FILE))
     }
-    stage.host("beta").lose_nothing();
-    stage.restart_clock_once();
-    stage.wait_until_healthy("beta");
 }
 
-/// Number of TCP segments that beta has retransmitted.
-fn retransmissions(stage: &Stage) -> u32 {
-    let counted = stage.host("beta").exec("awk '/^Tcp:/ { print $13 }' /proc/net/snmp | tail -n 1");
-    String::from_utf8_lossy(&counted.stdout).trim().parse().unwrap_or_default()
+fn corrupted_frame_from_host() -> FaultCase {
+    FaultCase {
+        create_cluster_file: cluster_file_with_corrupting_proxy,
+        ..FaultCase::new(|run| corrupt_one_bit(run, CORRUPT_FROM_HOST_FILE))
+    }
 }
 
-/// A cluster in which beta is reached over a wire that delays each byte by 100 ms each way.
-fn late(scene: &Scene, faults: &str) -> ClusterText {
-    let address = scene.rig.host("beta").address();
-    scene.rig.laptop().add_ssh_config(&format!("Host beta\n    ProxyCommand {WIRE} delay 100 {address}:22\n"));
-    by_ssh(scene, faults)
+/// Simulates suspending the client: titan and its ssh clients are frozen, and all hosts are unreachable.
+fn suspend_client(run: &mut FaultRun) {
+    run.cluster.testbed.client().signal_matching("ssh", Signal::STOP);
+    run.cluster.testbed.hosts().iter().for_each(TestHost::partition);
+    run.titan().send_signal(Signal::STOP);
+    run.hold_fault_for(Duration::from_secs(12));
+    run.cluster.testbed.hosts().iter().for_each(TestHost::heal_partition);
+    run.cluster.testbed.client().signal_matching("ssh", Signal::CONT);
+    run.titan().send_signal(Signal::CONT);
+    run.restart_recovery_timer();
 }
 
-/// A cluster in which logins to beta wait while [`LOGIN_BLOCKER`] exists.
-fn with_blockable_login(scene: &Scene, faults: &str) -> ClusterText {
-    let blocker = scene.rig.laptop().work_dir().join(LOGIN_BLOCKER);
-    let proxy = format!("while test -e {}; do sleep 0.05; done; exec {WIRE} delay 50 %h:22", path(&blocker));
-    scene.rig.laptop().add_ssh_config(&format!("Host beta\n    ProxyCommand sh -c '{proxy}'\n"));
-    by_ssh(scene, faults)
+fn heal_partition(run: &mut FaultRun) {
+    run.host("beta").heal_partition();
+    run.restart_recovery_timer_once();
 }
 
-/// A cluster in which beta is reached over a wire that can flip a bit.
-fn damaged(scene: &Scene, faults: &str) -> ClusterText {
-    let folder = scene.rig.laptop().work_dir();
-    let words = [WIRE, "damage", path(&folder), "ssh", "-oBatchMode=yes", "beta", "exec /bin/sh"];
-    ClusterText::new().host("alpha", faults).command("beta", &words, faults)
+fn wait_until_unhealthy(run: &mut FaultRun) {
+    run.titan().wait_for_events("beta is UNHEALTHY", |events| events.host_was_in_state("beta", "unhealthy"));
 }
 
-fn path(path: &Path) -> &str {
-    path.to_str().expect("the rig's paths are ASCII")
+fn drop_inbound_packets_then_heal(run: &mut FaultRun) {
+    run.host("beta").drop_inbound_packets().expect("the kernel must support cls_bpf");
+    heal_after_titan_reacts(run);
 }
 
-fn damage(stage: &mut Stage, direction: &str) {
-    let flag = stage.scene.write(direction, "");
-    wait_until(PATIENCE, "a bit is flipped", || !flag.exists());
+fn drop_outbound_packets_then_heal(run: &mut FaultRun) {
+    run.host("beta").drop_outbound_packets().expect("the kernel must support cls_bpf");
+    heal_after_titan_reacts(run);
+}
+
+/// Waits until titan reacts to a one-way partition, then removes the packet filters.
+fn heal_after_titan_reacts(run: &mut FaultRun) {
+    match run.workload {
+        TestWorkload::Command => wait_until_unhealthy(run),
+        TestWorkload::Kernel => run.wait_for_retries(),
+    }
+    run.host("beta").clear_packet_filters();
+    run.restart_recovery_timer_once();
+    run.wait_until_healthy("beta");
+}
+
+/// Returns the number of TCP segments that beta has retransmitted.
+fn retransmission_count(run: &FaultRun) -> u32 {
+    let output = run.host("beta").exec("awk '/^Tcp:/ { print $13 }' /proc/net/snmp | tail -n 1");
+    String::from_utf8_lossy(&output.stdout).trim().parse().unwrap_or_default()
+}
+
+/// Returns a cluster file in which traffic to and from beta is delayed by 100 ms in each direction.
+fn cluster_file_with_latency(cluster: &TestCluster, faults: &str) -> ClusterFileBuilder {
+    let address = cluster.testbed.host("beta").address();
+    cluster
+        .testbed
+        .client()
+        .prepend_ssh_config(&format!("Host beta\n    ProxyCommand {WIRE_PROXY} delay 100 {address}:22\n"));
+    ssh_cluster_file(cluster, faults)
+}
+
+/// Returns a cluster file in which logins to beta block while [`LOGIN_BLOCKER_FILE`] exists.
+fn cluster_file_with_blockable_login(cluster: &TestCluster, faults: &str) -> ClusterFileBuilder {
+    let blocker_path = cluster.testbed.client().work_dir().join(LOGIN_BLOCKER_FILE);
+    let proxy_command =
+        format!("while test -e {}; do sleep 0.05; done; exec {WIRE_PROXY} delay 50 %h:22", path_str(&blocker_path));
+    cluster.testbed.client().prepend_ssh_config(&format!("Host beta\n    ProxyCommand sh -c '{proxy_command}'\n"));
+    ssh_cluster_file(cluster, faults)
+}
+
+/// Returns a cluster file that connects to beta through a proxy that can flip a bit.
+fn cluster_file_with_corrupting_proxy(cluster: &TestCluster, faults: &str) -> ClusterFileBuilder {
+    let trigger_dir = cluster.testbed.client().work_dir();
+    let args = [WIRE_PROXY, "damage", path_str(&trigger_dir), "ssh", "-oBatchMode=yes", "beta", "exec /bin/sh"];
+    ClusterFileBuilder::new().host("alpha", faults).command_host("beta", &args, faults)
+}
+
+fn path_str(path: &Path) -> &str {
+    path.to_str().expect("testbed paths are ASCII")
+}
+
+/// Creates a trigger file and waits until the proxy removes it, which means that the proxy has flipped a bit.
+fn corrupt_one_bit(run: &mut FaultRun, trigger_name: &str) {
+    let trigger_file = run.cluster.write(trigger_name, "");
+    wait_until(WAIT_TIMEOUT, "a bit is flipped", || !trigger_file.exists());
 }

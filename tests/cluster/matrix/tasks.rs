@@ -1,147 +1,153 @@
-//! The fault matrix: tasks that run out of memory, leave daemons, or print without end.
+//! Faults caused by tasks that run out of memory, leave daemons behind, or print large amounts of output.
 
-use titan_tests::fault_case::batch::NOTES;
-use titan_tests::fault_case::stage::AGENT;
-use titan_tests::fault_case::{Pace, Recovery, Row, Stage};
-use titan_tests::test_env::PATIENCE;
-use titan_tests::testbed::{Signal, holds_within};
+use titan_tests::fault_case::batch::MARKER_DIR;
+use titan_tests::fault_case::fault_run::AGENT_PATTERN;
+use titan_tests::fault_case::{ExpectedRecovery, FaultCase, FaultRun, TimeoutProfile};
+use titan_tests::test_env::WAIT_TIMEOUT;
+use titan_tests::testbed::{Signal, poll_until};
 
-/// Line of sh that leaves daemons of three kinds: one in a session of its own, one whose parents have ended, one that
-/// holds nothing open.
-const DAEMONS: &str = "setsid sleep 7001 & (sleep 7002 &); (setsid sh -c 'trap \"\" HUP TERM; exec sleep 7003' </dev/null >/dev/null 2>&1 &)";
+use super::{EXIT_SIGINT, EXIT_TASKS_FAILED};
+
+/// A shell script that spawns three kinds of daemons: one in its own session, one orphan, and one that also ignores
+/// SIGHUP and SIGTERM and closes the task's standard streams.
+const SPAWN_DAEMONS_SCRIPT: &str = "setsid sleep 7001 & (sleep 7002 &); (setsid sh -c 'trap \"\" HUP TERM; exec sleep 7003' </dev/null >/dev/null 2>&1 &)";
 
 titan_tests::matrix_tests! {
-    task_killed_by_the_kernels_oom_killer: commands;
-    tasks_leave_daemons_with_setsid: commands;
-    tasks_leave_daemons_with_setsid_agent_sigkilled: commands;
-    tasks_leave_daemons_with_setsid_titan_gets_sigint_resumed: commands;
-    tasks_leave_daemons_with_setsid_partition_longer_than_the_lease: commands;
-    a_task_fills_its_output: commands;
-    task_takes_more_memory_than_it_may: commands;
-    the_hosts_memory_runs_out: commands;
+    task_sigkilled: commands;
+    tasks_leak_daemons: commands;
+    tasks_leak_daemons_then_agent_sigkilled: commands;
+    tasks_leak_daemons_then_titan_interrupted: commands;
+    tasks_leak_daemons_then_partition_past_lease: commands;
+    task_floods_stdout: commands;
+    task_exceeds_memory_limit: commands;
+    host_out_of_memory: commands;
 }
 
-fn task_killed_by_the_kernels_oom_killer() -> Row {
-    Row {
-        recovery: Recovery::NewAttempt,
-        ..Row::new(|stage| {
-            kill_tasks_as_the_kernel_does(stage);
-            stage.open_gate();
-            let done = stage.end_titan(1);
-            assert!(done.summary["failures"].to_string().contains("SIGKILL"), "{}", done.summary);
-            stage.restart_clock();
-            stage.retry();
+fn task_sigkilled() -> FaultCase {
+    FaultCase {
+        recovery: ExpectedRecovery::NewAttempt,
+        ..FaultCase::new(|run| {
+            sigkill_affected_tasks(run);
+            run.unblock_tasks();
+            let output = run.wait_for_titan_exit(EXIT_TASKS_FAILED);
+            assert!(output.summary["failures"].to_string().contains("SIGKILL"), "{}", output.summary);
+            run.restart_recovery_timer();
+            run.resume_with_retry_failed();
         })
     }
 }
 
-fn tasks_leave_daemons_with_setsid() -> Row {
-    Row { begins: DAEMONS, ..Row::new(assert_daemons) }
+fn tasks_leak_daemons() -> FaultCase {
+    FaultCase { task_prologue: SPAWN_DAEMONS_SCRIPT, ..FaultCase::new(assert_daemons_running) }
 }
 
-fn tasks_leave_daemons_with_setsid_agent_sigkilled() -> Row {
-    Row {
-        begins: DAEMONS,
-        recovery: Recovery::NewAttempt,
-        ..Row::new(|stage| {
-            assert_daemons(stage);
-            stage.host("beta").kill(AGENT);
+fn tasks_leak_daemons_then_agent_sigkilled() -> FaultCase {
+    FaultCase {
+        task_prologue: SPAWN_DAEMONS_SCRIPT,
+        recovery: ExpectedRecovery::NewAttempt,
+        ..FaultCase::new(|run| {
+            assert_daemons_running(run);
+            run.host("beta").kill_matching(AGENT_PATTERN);
         })
     }
 }
 
-fn tasks_leave_daemons_with_setsid_titan_gets_sigint_resumed() -> Row {
-    Row {
-        begins: DAEMONS,
-        recovery: Recovery::NewAttempt,
-        ..Row::new(|stage| {
-            assert_daemons(stage);
-            stage.run().signal(Signal::INT);
-            stage.end_titan(130);
-            stage.resume();
+fn tasks_leak_daemons_then_titan_interrupted() -> FaultCase {
+    FaultCase {
+        task_prologue: SPAWN_DAEMONS_SCRIPT,
+        recovery: ExpectedRecovery::NewAttempt,
+        ..FaultCase::new(|run| {
+            assert_daemons_running(run);
+            run.titan().send_signal(Signal::INT);
+            run.wait_for_titan_exit(EXIT_SIGINT);
+            run.resume();
         })
     }
 }
 
-fn tasks_leave_daemons_with_setsid_partition_longer_than_the_lease() -> Row {
-    Row {
-        begins: DAEMONS,
-        pace: Pace::Hasty,
-        recovery: Recovery::NewAttempt,
-        ..Row::new(|stage| {
-            assert_daemons(stage);
-            stage.host("beta").cut();
-            stage.wait_until_tried_again();
-            assert!(stage.host("beta").processes().is_empty(), "{:?}", stage.host("beta").processes());
-            stage.host("beta").heal();
+fn tasks_leak_daemons_then_partition_past_lease() -> FaultCase {
+    FaultCase {
+        task_prologue: SPAWN_DAEMONS_SCRIPT,
+        timeouts: TimeoutProfile::ShortLease,
+        recovery: ExpectedRecovery::NewAttempt,
+        ..FaultCase::new(|run| {
+            assert_daemons_running(run);
+            run.host("beta").partition();
+            run.wait_for_retries();
+            assert!(run.host("beta").processes().is_empty(), "{:?}", run.host("beta").processes());
+            run.host("beta").heal_partition();
         })
     }
 }
 
-fn a_task_fills_its_output() -> Row {
-    Row {
-        pace: Pace::Watchful,
-        script: "test {} -ne 8 || seq 1 3000000; seq {} 500; echo {} >&2",
-        mend: Stage::assert_beta_stayed_healthy,
-        ..Row::new(|_| {})
+fn task_floods_stdout() -> FaultCase {
+    FaultCase {
+        timeouts: TimeoutProfile::ShortHealthTimeout,
+        task_script: "test {} -ne 8 || seq 1 3000000; seq {} 500; echo {} >&2",
+        cleanup: FaultRun::assert_beta_stayed_healthy,
+        ..FaultCase::new(|_| {})
     }
 }
 
-fn task_takes_more_memory_than_it_may() -> Row {
-    Row {
-        // Some kernels count OOM kills only for the whole machine, where other tests' agents would see them.
+fn task_exceeds_memory_limit() -> FaultCase {
+    FaultCase {
+        // Some Linux kernels count OOM kills only machine-wide, so the agents of concurrent tests would see them too.
         is_exclusive: true,
-        options: &["--memory", "48M"],
-        recovery: Recovery::NewAttempt,
-        ends: "test {} -le 4 || test -e /run/matrix/enough || { head -c 150M /dev/zero | tail -c 150M | sleep 60; }",
-        ..Row::new(take_too_much_memory)
+        extra_args: &["--memory", "48M"],
+        recovery: ExpectedRecovery::NewAttempt,
+        after_unblock_script: "test {} -le 4 || test -e /run/matrix/enough || { head -c 150M /dev/zero | tail -c 150M | sleep 60; }",
+        ..FaultCase::new(exceed_memory_limit_then_retry_failed)
     }
 }
 
-fn the_hosts_memory_runs_out() -> Row {
-    Row {
-        // Some kernels count OOM kills only for the whole machine, where other tests' agents would see them.
+fn host_out_of_memory() -> FaultCase {
+    FaultCase {
+        // Some Linux kernels count OOM kills only machine-wide, so the agents of concurrent tests would see them too.
         is_exclusive: true,
-        recovery: Recovery::NewAttempt,
-        ends: "test ! -e /run/matrix/small || { head -c 400M /dev/zero | tail -c 400M >/dev/null || exit; }",
-        mend: |stage| {
-            assert!(stage.past.contains("killed by the OOM killer: beta ran out of memory"), "{}", stage.past);
-            stage.host("beta").unbound_memory();
+        recovery: ExpectedRecovery::NewAttempt,
+        after_unblock_script: "test ! -e /run/matrix/small || { head -c 400M /dev/zero | tail -c 400M >/dev/null || exit; }",
+        cleanup: |run| {
+            assert!(
+                run.previous_events.contains("killed by the OOM killer: beta ran out of memory"),
+                "{}",
+                run.previous_events
+            );
+            run.host("beta").remove_memory_limit();
         },
-        ..Row::new(|stage| {
-            stage.host("beta").bound_memory(100 << 20);
-            stage.host("beta").exec(&format!("touch {NOTES}/small"));
-            stage.open_gate();
+        ..FaultCase::new(|run| {
+            run.host("beta").limit_memory(100 << 20);
+            run.host("beta").exec(&format!("touch {MARKER_DIR}/small"));
+            run.unblock_tasks();
         })
     }
 }
 
-/// Sends SIGKILL to one process of each struck task, and to nothing else.
-fn kill_tasks_as_the_kernel_does(stage: &mut Stage) {
-    let running: Vec<String> = stage.struck_tasks().iter().map(|task| format!("{NOTES}/{}", task + 1)).collect();
-    let killed = stage.host("beta").exec(&format!("kill -KILL $(cat {})", running.join(" ")));
-    assert!(killed.status.success(), "{}", String::from_utf8_lossy(&killed.stderr));
+/// Simulates the OOM killer by sending SIGKILL to exactly one process of each affected task.
+fn sigkill_affected_tasks(run: &mut FaultRun) {
+    let pid_files: Vec<String> = run.affected_tasks().iter().map(|task| format!("{MARKER_DIR}/{}", task + 1)).collect();
+    let output = run.host("beta").exec(&format!("kill -KILL $(cat {})", pid_files.join(" ")));
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
-fn take_too_much_memory(stage: &mut Stage) {
-    stage.open_gate();
-    let done = stage.end_titan(1);
-    assert!(done.summary["failures"].to_string().contains(" of 48 MiB)"), "{}", done.summary);
-    for host in stage.scene.rig.hosts() {
-        host.exec(&format!("touch {NOTES}/enough"));
+fn exceed_memory_limit_then_retry_failed(run: &mut FaultRun) {
+    run.unblock_tasks();
+    let output = run.wait_for_titan_exit(EXIT_TASKS_FAILED);
+    assert!(output.summary["failures"].to_string().contains(" of 48 MiB)"), "{}", output.summary);
+    for host in run.cluster.testbed.hosts() {
+        host.exec(&format!("touch {MARKER_DIR}/enough"));
     }
-    stage.restart_clock();
-    stage.retry();
+    run.restart_recovery_timer();
+    run.resume_with_retry_failed();
 }
 
-/// Asserts that the daemons run. Waits, because a process that a task has forked takes a moment to become one.
-fn assert_daemons(stage: &mut Stage) {
+/// Asserts that the daemons are running. Polls, because a forked process takes a moment to exec its daemon.
+fn assert_daemons_running(run: &mut FaultRun) {
     for daemon in ["sleep 7001", "sleep 7002", "sleep 7003"] {
         let mut processes = Vec::new();
-        let is_there = holds_within(PATIENCE, || {
-            processes = stage.host("beta").processes();
-            processes.iter().any(|process| process.line() == daemon)
+        let is_running = poll_until(WAIT_TIMEOUT, || {
+            processes = run.host("beta").processes();
+            processes.iter().any(|process| process.command_line() == daemon)
         });
-        assert!(is_there, "{daemon} isn't there: {processes:?}");
+        assert!(is_running, "{daemon} is not running: {processes:?}");
     }
 }

@@ -1,162 +1,183 @@
-//! The fault matrix: titan itself is killed, told to end, or loses its terminal, and its batch is gone on with.
+//! Faults in which titan itself is killed, interrupted, frozen or loses its terminal. The batch is then resumed or
+//! continued.
 
 use std::time::Duration;
-use titan_random::Random;
-use titan_tests::fault_case::{Pace, Recovery, Row, Stage, version};
+use titan_random::SeededRng;
+use titan_tests::fault_case::{ExpectedRecovery, FaultCase, FaultRun, TimeoutProfile, version};
 use titan_tests::program;
-use titan_tests::scene::{CLEAN_SPAN, Run, SHORT_LEASE};
-use titan_tests::test_env::PATIENCE;
-use titan_tests::test_env::terminal::Terminal;
-use titan_tests::testbed::{Host, Signal, holds_within, wait_until};
+use titan_tests::test_cluster::{BatchProcess, CLEANUP_TIMEOUT, SHORT_LEASE};
+use titan_tests::test_env::WAIT_TIMEOUT;
+use titan_tests::test_env::terminal::PseudoTerminal;
+use titan_tests::testbed::{Signal, TestHost, poll_until, wait_until};
 
-/// Variable with the seed from which the moments of kills are drawn.
-const SEED_VARIABLE: &str = "TITAN_MATRIX_SEED";
-/// Number of times that titan is killed.
-const KILLS: usize = 10;
-/// Longest time that a short lease and its end may take.
-const AFTER_LEASE: Duration = SHORT_LEASE.saturating_add(CLEAN_SPAN);
+use super::{EXIT_SIGHUP, EXIT_SIGINT, EXIT_SIGTERM, EXIT_USAGE};
+
+/// The environment variable with the seed that determines when titan is killed.
+const SEED_ENV_VAR: &str = "TITAN_MATRIX_SEED";
+/// Number of times that [`kill_and_resume_repeatedly`] kills titan.
+const KILL_COUNT: usize = 10;
+/// How long to wait for a short lease to expire and for the agents to clean up.
+const LEASE_EXPIRY_TIMEOUT: Duration = SHORT_LEASE.saturating_add(CLEANUP_TIMEOUT);
 
 titan_tests::matrix_tests! {
-    titan_sigkilled_at_ten_random_moments_resumed_each_time: commands, kernels;
-    titan_gets_sigterm_resumed: commands, kernels;
-    titan_gets_sigint_resumed: commands, kernels;
-    titan_gets_sighup_resumed: commands, kernels;
-    titans_terminal_closed_resumed: commands, kernels;
-    titan_sigkilled_resumed_twice_at_once: commands, kernels;
-    titan_sigkilled_resumed_by_another_version: commands;
-    titan_sigkilled_resumed_by_a_version_with_other_kernels: kernels;
-    titan_sigkilled_resumed_after_the_lease: commands, kernels;
-    titan_sigstopped_continued_before_the_lease: commands, kernels;
-    titan_sigstopped_continued_after_the_lease: commands, kernels;
+    titan_sigkilled_repeatedly: commands, kernels;
+    titan_receives_sigterm: commands, kernels;
+    titan_receives_sigint: commands, kernels;
+    titan_receives_sighup: commands, kernels;
+    terminal_closed: commands, kernels;
+    titan_sigkilled_then_resumed_twice_concurrently: commands, kernels;
+    titan_sigkilled_then_resumed_by_other_version: commands;
+    titan_sigkilled_then_resumed_by_other_version_reruns_tiles: kernels;
+    titan_sigkilled_then_resumed_past_lease: commands, kernels;
+    titan_frozen_within_lease: commands, kernels;
+    titan_frozen_past_lease: commands, kernels;
 }
 
-fn titan_sigkilled_at_ten_random_moments_resumed_each_time() -> Row {
-    Row::new(kill_ten_times)
+fn titan_sigkilled_repeatedly() -> FaultCase {
+    FaultCase::new(kill_and_resume_repeatedly)
 }
 
-fn titan_gets_sigterm_resumed() -> Row {
-    Row { recovery: Recovery::NewAttempt, ..Row::new(|stage| end(stage, Signal::TERM, 143)) }
+fn titan_receives_sigterm() -> FaultCase {
+    FaultCase {
+        recovery: ExpectedRecovery::NewAttempt,
+        ..FaultCase::new(|run| signal_and_resume(run, Signal::TERM, EXIT_SIGTERM))
+    }
 }
 
-fn titan_gets_sigint_resumed() -> Row {
-    Row { recovery: Recovery::NewAttempt, ..Row::new(|stage| end(stage, Signal::INT, 130)) }
+fn titan_receives_sigint() -> FaultCase {
+    FaultCase {
+        recovery: ExpectedRecovery::NewAttempt,
+        ..FaultCase::new(|run| signal_and_resume(run, Signal::INT, EXIT_SIGINT))
+    }
 }
 
-fn titan_gets_sighup_resumed() -> Row {
-    Row { recovery: Recovery::NewAttempt, ..Row::new(|stage| end(stage, Signal::HUP, 129)) }
+fn titan_receives_sighup() -> FaultCase {
+    FaultCase {
+        recovery: ExpectedRecovery::NewAttempt,
+        ..FaultCase::new(|run| signal_and_resume(run, Signal::HUP, EXIT_SIGHUP))
+    }
 }
 
-fn titans_terminal_closed_resumed() -> Row {
-    Row { recovery: Recovery::NewAttempt, ..Row::new(close_terminal) }
+fn terminal_closed() -> FaultCase {
+    FaultCase { recovery: ExpectedRecovery::NewAttempt, ..FaultCase::new(close_terminal_and_resume) }
 }
 
-fn titan_sigkilled_resumed_twice_at_once() -> Row {
-    Row::new(resume_twice)
+fn titan_sigkilled_then_resumed_twice_concurrently() -> FaultCase {
+    FaultCase::new(resume_twice_concurrently)
 }
 
-fn titan_sigkilled_resumed_by_another_version() -> Row {
-    Row::new(resume_with_another_version)
+fn titan_sigkilled_then_resumed_by_other_version() -> FaultCase {
+    FaultCase::new(resume_with_other_version)
 }
 
-fn titan_sigkilled_resumed_by_a_version_with_other_kernels() -> Row {
-    Row { recovery: Recovery::NewAttempt, ..Row::new(resume_with_another_version) }
+/// The other version counts as having different kernels, so the running tiles are retried.
+fn titan_sigkilled_then_resumed_by_other_version_reruns_tiles() -> FaultCase {
+    FaultCase { recovery: ExpectedRecovery::NewAttempt, ..FaultCase::new(resume_with_other_version) }
 }
 
-fn titan_sigkilled_resumed_after_the_lease() -> Row {
-    Row {
-        struck: &["alpha", "beta"],
-        pace: Pace::Hasty,
-        recovery: Recovery::NewAttempt,
-        ..Row::new(|stage| {
-            stage.kill_titan();
-            wait_until_nothing_runs(stage);
-            stage.resume();
+fn titan_sigkilled_then_resumed_past_lease() -> FaultCase {
+    FaultCase {
+        affected_hosts: &["alpha", "beta"],
+        timeouts: TimeoutProfile::ShortLease,
+        recovery: ExpectedRecovery::NewAttempt,
+        ..FaultCase::new(|run| {
+            run.kill_titan();
+            wait_for_lease_expiry(run);
+            run.resume();
         })
     }
 }
 
-fn titan_sigstopped_continued_before_the_lease() -> Row {
-    Row::new(|stage| {
-        stage.run().signal(Signal::STOP);
-        stage.lasts(Duration::from_secs(5));
-        stage.run().signal(Signal::CONT);
-        stage.restart_clock();
+fn titan_frozen_within_lease() -> FaultCase {
+    FaultCase::new(|run| {
+        run.titan().send_signal(Signal::STOP);
+        run.hold_fault_for(Duration::from_secs(5));
+        run.titan().send_signal(Signal::CONT);
+        run.restart_recovery_timer();
     })
 }
 
-fn titan_sigstopped_continued_after_the_lease() -> Row {
-    Row {
-        struck: &["alpha", "beta"],
-        pace: Pace::Hasty,
-        recovery: Recovery::NewAttempt,
-        ..Row::new(|stage| {
-            stage.run().signal(Signal::STOP);
-            wait_until_nothing_runs(stage);
-            // Both hosts are struck, so blocked tasks could otherwise fill every slot while a retry is still queued.
-            stage.open_gate();
-            stage.run().signal(Signal::CONT);
-            stage.restart_clock();
+fn titan_frozen_past_lease() -> FaultCase {
+    FaultCase {
+        affected_hosts: &["alpha", "beta"],
+        timeouts: TimeoutProfile::ShortLease,
+        recovery: ExpectedRecovery::NewAttempt,
+        ..FaultCase::new(|run| {
+            run.titan().send_signal(Signal::STOP);
+            wait_for_lease_expiry(run);
+            // The fault affects both hosts, so blocked tasks could otherwise fill every slot while a retry is still
+            // queued.
+            run.unblock_tasks();
+            run.titan().send_signal(Signal::CONT);
+            run.restart_recovery_timer();
         })
     }
 }
 
-fn kill_ten_times(stage: &mut Stage) {
-    let seed = std::env::var(SEED_VARIABLE).map_or(1, |seed| seed.parse().expect("the seed is a number"));
-    println!("{SEED_VARIABLE}={seed}");
-    let mut random = Random::new(seed);
-    for _ in 0..KILLS {
-        // A resumed titan reports at least two hosts and four running tasks, so kills hit every phase of the takeover.
-        let count = random.pick(&[1, 2, 3, 4, 5, 6]);
-        stage.run().wait_for(&format!("titan reports {count} events"), |events| events.count() >= count);
-        stage.kill_titan();
-        stage.restart_clock();
-        stage.resume();
+fn kill_and_resume_repeatedly(run: &mut FaultRun) {
+    let seed = std::env::var(SEED_ENV_VAR).map_or(1, |seed| seed.parse().expect("the seed must be a number"));
+    println!("{SEED_ENV_VAR}={seed}");
+    let mut rng = SeededRng::new(seed);
+    for _ in 0..KILL_COUNT {
+        // A resumed titan reports at least six events, for two hosts and four running tasks. Killing it after one to
+        // six events therefore covers every phase of the takeover.
+        let event_count = rng.pick(&[1, 2, 3, 4, 5, 6]);
+        run.titan()
+            .wait_for_events(&format!("titan reports {event_count} events"), |events| events.count() >= event_count);
+        run.kill_titan();
+        run.restart_recovery_timer();
+        run.resume();
     }
 }
 
-fn end(stage: &mut Stage, signal: Signal, code: i32) {
-    stage.run().signal(signal);
-    stage.end_titan(code);
-    stage.resume();
+fn signal_and_resume(run: &mut FaultRun, signal: Signal, expected_exit_code: i32) {
+    run.titan().send_signal(signal);
+    run.wait_for_titan_exit(expected_exit_code);
+    run.resume();
 }
 
-fn close_terminal(stage: &mut Stage) {
-    stage.kill_titan();
-    let terminal = Terminal::open();
-    let mut titan = stage.scene.rig.command("setsid");
-    titan.arg("--ctty").arg(program::titan()).args(["resume", &stage.batch()]);
-    titan.current_dir(stage.scene.rig.laptop().work_dir());
-    stage.go_on_with(Run::start_with_stdin(titan, stage.results(), terminal.stream()));
-    stage.wait_until_midway();
+fn close_terminal_and_resume(run: &mut FaultRun) {
+    run.kill_titan();
+    let terminal = PseudoTerminal::open();
+    let mut command = run.cluster.testbed.command("setsid");
+    command.arg("--ctty").arg(program::titan_path()).args(["resume", &run.batch_id()]);
+    command.current_dir(run.cluster.testbed.client().work_dir());
+    run.replace_titan(BatchProcess::spawn_with_stdin(command, run.results_path(), terminal.slave_stdio()));
+    run.wait_until_midway();
     terminal.close();
-    stage.end_titan(129);
-    stage.resume();
+    run.wait_for_titan_exit(EXIT_SIGHUP);
+    run.resume();
 }
 
-fn resume_twice(stage: &mut Stage) {
-    stage.kill_titan();
-    let id = stage.batch();
-    let start = || Run::start(stage.scene.titan(["resume", &id]), stage.results());
-    let mut one = start();
-    let mut other = start();
-    wait_until(PATIENCE, "one is refused", || one.has_ended() || other.has_ended());
-    let (refused, goes_on) = if one.has_ended() { (one, other) } else { (other, one) };
-    let refused = refused.finish();
-    refused.assert_code(2);
-    let said = refused.events.text();
-    assert!(said.contains(&format!("batch {id} is already being run by titan process ")), "{said}");
-    stage.go_on_with(goes_on);
+fn resume_twice_concurrently(run: &mut FaultRun) {
+    run.kill_titan();
+    let batch_id = run.batch_id();
+    let spawn_resume = || BatchProcess::spawn(run.cluster.titan_command(["resume", &batch_id]), run.results_path());
+    let mut first = spawn_resume();
+    let mut second = spawn_resume();
+    wait_until(WAIT_TIMEOUT, "one of the two processes has exited", || first.has_exited() || second.has_exited());
+    let (loser, winner) = if first.has_exited() { (first, second) } else { (second, first) };
+    let loser_output = loser.finish();
+    loser_output.assert_exit_code(EXIT_USAGE);
+    let messages = loser_output.events.messages();
+    assert!(messages.contains(&format!("batch {batch_id} is already being run by titan process ")), "{messages}");
+    run.replace_titan(winner);
 }
 
-fn resume_with_another_version(stage: &mut Stage) {
-    stage.kill_titan();
-    let mut other = stage.scene.rig.command(version::other_than_this(&stage.scene.rig.laptop().work_dir()));
-    other.args(["resume", &stage.batch()]).current_dir(stage.scene.rig.laptop().work_dir());
-    stage.go_on_with(Run::start(other, stage.results()));
+fn resume_with_other_version(run: &mut FaultRun) {
+    run.kill_titan();
+    let mut command =
+        run.cluster.testbed.command(version::write_patched_titan(&run.cluster.testbed.client().work_dir()));
+    command.args(["resume", &run.batch_id()]).current_dir(run.cluster.testbed.client().work_dir());
+    run.replace_titan(BatchProcess::spawn(command, run.results_path()));
 }
 
-/// Waits until the leases are over and nothing runs on any host.
-fn wait_until_nothing_runs(stage: &Stage) {
-    let left = || stage.scene.rig.hosts().iter().flat_map(Host::processes).collect::<Vec<_>>();
-    assert!(holds_within(AFTER_LEASE, || left().is_empty()), "it still runs {AFTER_LEASE:?} later: {:?}", left());
+/// Waits until the leases have expired and no process is running on any host.
+fn wait_for_lease_expiry(run: &FaultRun) {
+    let host_processes = || run.cluster.testbed.hosts().iter().flat_map(TestHost::processes).collect::<Vec<_>>();
+    assert!(
+        poll_until(LEASE_EXPIRY_TIMEOUT, || host_processes().is_empty()),
+        "processes are still running after {LEASE_EXPIRY_TIMEOUT:?}: {:?}",
+        host_processes()
+    );
 }

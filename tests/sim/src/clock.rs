@@ -1,22 +1,24 @@
-//! The wall clock of all simulated machines. It follows virtual time.
+//! The wall clock that all simulated machines share. It advances with virtual time.
 
 use std::cell::Cell;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// When every simulation starts. It is in the past, so the files that a batch writes are newer than the batch.
-const START: Duration = Duration::from_secs(1_700_000_000);
+/// Wall-clock time at which every simulation starts.
+///
+/// It lies in the past, so the real modification times of a batch's files are later than the batch's start time.
+const START_UNIX_TIME: Duration = Duration::from_secs(1_700_000_000);
 
 thread_local! {
-    static STARTED: Cell<Option<Instant>> = const { Cell::new(None) };
+    static STARTED_AT: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
 pub(crate) fn start() {
-    STARTED.set(Some(Instant::now()));
+    STARTED_AT.set(Some(Instant::now()));
 }
 
-/// Returns the simulated time since 1970, or `None` if this thread runs no simulation.
+/// Returns the simulated time since the Unix epoch, or `None` if this thread is not running a simulation.
 pub fn wall_clock() -> Option<Duration> {
-    STARTED.get().map(|started| START + started.elapsed())
+    STARTED_AT.get().map(|started_at| START_UNIX_TIME + started_at.elapsed())
 }

@@ -1,5 +1,7 @@
-//! A machine's disk. Logs are real files, wrapped to inject full disks and to lose unsynced data on power loss.
-//! Writes to other files fail through [`refuses_write`].
+//! A simulated disk, backed by a real directory.
+//!
+//! Write-ahead logs are wrapped so that appends fail while the disk is full, and unsynced data is lost on power loss.
+//! Writes to all other files are intercepted at the syscall level, which consults [`should_fail_write`].
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -11,65 +13,64 @@ use std::time::Duration;
 use std::{fs, io};
 
 use titan_platform::sync::lock;
-use titan_random::Random;
-use titan_wal::Storage;
+use titan_random::SeededRng;
+use titan_wal::WalStorage;
 use tokio::time::Instant;
 
-const HIDDEN: &str = "hidden";
+const HIDDEN_EXTENSION: &str = "hidden";
 
 thread_local! {
-    /// The directories in which nothing can be written, with their disks.
-    static FULL: RefCell<Vec<(PathBuf, Arc<Disk>)>> = const { RefCell::new(Vec::new()) };
+    /// Directories in which writes currently fail, each with the disk that contains it.
+    static FULL_DIRECTORIES: RefCell<Vec<(PathBuf, Arc<SimDisk>)>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Returns true if a write to this file must fail because its disk is full.
-pub fn refuses_write(descriptor: RawFd) -> bool {
-    let refuses = |(directory, disk): &(PathBuf, Arc<Disk>)| {
-        // While the disk is locked, it is writing one of its logs.
+/// Returns true if a write to `fd` must fail because its disk is full.
+pub fn should_fail_write(fd: RawFd) -> bool {
+    let is_on_full_disk = |(directory, disk): &(PathBuf, Arc<SimDisk>)| {
+        // If the state is locked, this write is a log append, which injects its own failures.
         let Ok(mut state) = disk.state.try_lock() else { return false };
-        let is_full =
-            fs::read_link(format!("/proc/self/fd/{descriptor}")).is_ok_and(|path| path.starts_with(directory));
+        let is_full = fs::read_link(format!("/proc/self/fd/{fd}")).is_ok_and(|path| path.starts_with(directory));
         state.failed_writes += u32::from(is_full);
-        state.refusals.extend((is_full && *directory == disk.root).then(Instant::now));
+        state.write_failure_times.extend((is_full && *directory == disk.root).then(Instant::now));
         is_full
     };
-    FULL.try_with(|full| full.borrow().iter().any(refuses)).unwrap_or(false)
+    FULL_DIRECTORIES.try_with(|full_directories| full_directories.borrow().iter().any(is_on_full_disk)).unwrap_or(false)
 }
 
 #[derive(Debug)]
-pub(crate) struct Disk {
+pub(crate) struct SimDisk {
     root: PathBuf,
-    state: Mutex<State>,
+    state: Mutex<DiskState>,
 }
 
 #[derive(Debug)]
-struct State {
-    random: Random,
-    /// Number of faults that currently fill the disk.
-    full: u32,
+struct DiskState {
+    rng: SeededRng,
+    /// Number of active faults that keep the disk full.
+    active_fills: u32,
     failed_writes: u32,
-    /// When writes to files other than logs have failed while the whole disk was full.
-    refusals: Vec<Instant>,
+    /// Times at which writes to non-log files failed while the entire disk was full.
+    write_failure_times: Vec<Instant>,
     is_hidden: bool,
-    /// Logs by inode, which survives a rename. The open file keeps the inode from being reused.
-    logs: BTreeMap<u64, Tracked>,
+    /// Logs by inode, because the inode survives a rename. Holding the file open prevents inode reuse.
+    logs: BTreeMap<u64, TrackedLog>,
 }
 
 #[derive(Debug)]
-struct Tracked {
-    file: Arc<dyn Storage>,
+struct TrackedLog {
+    file: Arc<dyn WalStorage>,
     synced_bytes: u64,
 }
 
-impl Disk {
-    pub(crate) fn new(root: PathBuf, random: Random) -> Self {
+impl SimDisk {
+    pub(crate) fn new(root: PathBuf, rng: SeededRng) -> Self {
         Self {
             root,
-            state: Mutex::new(State {
-                random,
-                full: 0,
+            state: Mutex::new(DiskState {
+                rng,
+                active_fills: 0,
                 failed_writes: 0,
-                refusals: Vec::new(),
+                write_failure_times: Vec::new(),
                 is_hidden: false,
                 logs: BTreeMap::new(),
             }),
@@ -80,65 +81,67 @@ impl Disk {
         &self.root
     }
 
-    pub(crate) fn open_log(self: &Arc<Self>, path: &Path) -> io::Result<Arc<dyn Storage>> {
+    pub(crate) fn open_log(self: &Arc<Self>, path: &Path) -> io::Result<Arc<dyn WalStorage>> {
         let file = titan_wal::open_file(path)?;
         let inode = fs::metadata(path)?.ino();
         let synced_bytes = file.size()?;
-        lock(&self.state).logs.entry(inode).or_insert_with(|| Tracked { file: Arc::clone(&file), synced_bytes });
-        Ok(Arc::new(Log { disk: Arc::clone(self), inode, file }))
+        lock(&self.state).logs.entry(inode).or_insert_with(|| TrackedLog { file: Arc::clone(&file), synced_bytes });
+        Ok(Arc::new(SimLog { disk: Arc::clone(self), inode, file }))
     }
 
     /// Makes all paths and logs on the disk inaccessible until the guard is dropped.
-    pub(crate) fn hide(&self) -> Hidden<'_> {
-        let moved = self.root.with_extension(HIDDEN);
-        fs::rename(&self.root, &moved).expect("the temporary directory is writable");
+    pub(crate) fn hide(&self) -> HiddenDiskGuard<'_> {
+        let hidden_path = self.root.with_extension(HIDDEN_EXTENSION);
+        fs::rename(&self.root, &hidden_path).expect("the temporary directory is writable");
         lock(&self.state).is_hidden = true;
-        Hidden { disk: self, moved }
+        HiddenDiskGuard { disk: self, hidden_path }
     }
 
-    /// Returns where a path on the disk is at the moment, even while the disk is hidden.
+    /// Returns the current location of `path`, which differs from `path` while the disk is hidden.
     pub(crate) fn current_path(&self, path: &Path) -> PathBuf {
         match path.strip_prefix(&self.root) {
-            Ok(relative) if lock(&self.state).is_hidden => self.root.with_extension(HIDDEN).join(relative),
+            Ok(relative) if lock(&self.state).is_hidden => self.root.with_extension(HIDDEN_EXTENSION).join(relative),
             _ => path.to_owned(),
         }
     }
 
-    /// Makes appends fail until [`Self::free`].
+    /// Makes log appends fail until [`Self::free`] is called.
     pub(crate) fn fill(&self) {
-        lock(&self.state).full += 1;
+        lock(&self.state).active_fills += 1;
     }
 
     pub(crate) fn free(&self) {
-        lock(&self.state).full -= 1;
+        lock(&self.state).active_fills -= 1;
     }
 
-    /// Makes writes below a directory fail for some time, except those to logs.
+    /// Makes all writes under `directory`, except log appends, fail for `duration`.
     pub(crate) async fn fill_directory(self: Arc<Self>, directory: &Path, duration: Duration) {
-        FULL.with_borrow_mut(|full| full.push((directory.to_owned(), self)));
+        FULL_DIRECTORIES.with_borrow_mut(|full_directories| full_directories.push((directory.to_owned(), self)));
         tokio::time::sleep(duration).await;
-        FULL.with_borrow_mut(|full| full.retain(|(path, _)| path != directory));
+        FULL_DIRECTORIES.with_borrow_mut(|full_directories| full_directories.retain(|(path, _)| path != directory));
     }
 
-    pub(crate) fn first_refusal_since(&self, since: Instant) -> Option<Instant> {
-        lock(&self.state).refusals.iter().copied().find(|at| *at >= since)
+    pub(crate) fn first_write_failure_since(&self, since: Instant) -> Option<Instant> {
+        lock(&self.state).write_failure_times.iter().copied().find(|failed_at| *failed_at >= since)
     }
 
     pub(crate) fn failed_writes(&self) -> u32 {
         lock(&self.state).failed_writes
     }
 
-    /// Cuts each log somewhere in its unsynced tail. The file may keep its length, with zeros for the lost data.
+    /// Simulates a power loss by truncating each log at a random point in its unsynced tail.
+    ///
+    /// Sometimes the file keeps its length instead, and the lost data is replaced with zeros.
     pub(crate) fn lose_power(&self) -> io::Result<()> {
-        let State { random, logs, .. } = &mut *lock(&self.state);
-        // Inode numbers differ between runs, so every log gets the same draws.
-        let kept_percent = random.between(0, 150).saturating_sub(50);
-        let is_padded = random.chance(30);
+        let DiskState { rng, logs, .. } = &mut *lock(&self.state);
+        // Draw once for all logs: they are iterated by inode number, which differs between runs.
+        let surviving_percent = rng.between(0, 150).saturating_sub(50);
+        let is_zero_padded = rng.percent_chance(30);
         for log in logs.values_mut() {
             let size = log.file.size()?;
-            let lost_bytes = size.saturating_sub(log.synced_bytes) * (100 - kept_percent) / 100;
+            let lost_bytes = size.saturating_sub(log.synced_bytes) * (100 - surviving_percent) / 100;
             log.file.truncate(size - lost_bytes)?;
-            if is_padded {
+            if is_zero_padded {
                 log.file.append(&vec![0; lost_bytes as usize])?;
             }
             log.synced_bytes = log.file.size()?;
@@ -148,17 +151,17 @@ impl Disk {
 
     /// Returns all files on the disk, sorted.
     pub(crate) fn files(&self) -> Vec<PathBuf> {
-        files_below(&self.root)
+        list_files_recursively(&self.root)
     }
 }
 
 /// Returns all files in a directory tree, sorted.
-pub(crate) fn files_below(root: &Path) -> Vec<PathBuf> {
+pub(crate) fn list_files_recursively(root: &Path) -> Vec<PathBuf> {
     let mut files = Vec::new();
     let mut directories = vec![root.to_owned()];
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
-            let is_directory = entry.file_type().is_ok_and(|kind| kind.is_dir());
+            let is_directory = entry.file_type().is_ok_and(|file_type| file_type.is_dir());
             if is_directory { &mut directories } else { &mut files }.push(entry.path());
         }
     }
@@ -166,40 +169,42 @@ pub(crate) fn files_below(root: &Path) -> Vec<PathBuf> {
     files
 }
 
-pub(crate) struct Hidden<'a> {
-    disk: &'a Disk,
-    moved: PathBuf,
+/// Makes a hidden disk accessible again when dropped.
+pub(crate) struct HiddenDiskGuard<'a> {
+    disk: &'a SimDisk,
+    hidden_path: PathBuf,
 }
 
-impl Drop for Hidden<'_> {
+impl Drop for HiddenDiskGuard<'_> {
     fn drop(&mut self) {
-        // A destructor may have created the directory again.
+        // A destructor of the killed process may have recreated the directory.
         let _ = fs::remove_dir_all(&self.disk.root);
-        fs::rename(&self.moved, &self.disk.root).expect("the temporary directory is writable");
+        fs::rename(&self.hidden_path, &self.disk.root).expect("the temporary directory is writable");
         lock(&self.disk.state).is_hidden = false;
     }
 }
 
+/// A write-ahead log on a [`SimDisk`], with fault injection.
 #[derive(Debug)]
-struct Log {
-    disk: Arc<Disk>,
+struct SimLog {
+    disk: Arc<SimDisk>,
     inode: u64,
-    file: Arc<dyn Storage>,
+    file: Arc<dyn WalStorage>,
 }
 
-impl Log {
+impl SimLog {
     fn check_access(&self) -> io::Result<()> {
         if lock(&self.disk.state).is_hidden { Err(io::Error::other("the process was killed")) } else { Ok(()) }
     }
 
-    fn update_synced(&self, update: impl FnOnce(u64) -> u64) {
+    fn update_synced_bytes(&self, update: impl FnOnce(u64) -> u64) {
         if let Some(log) = lock(&self.disk.state).logs.get_mut(&self.inode) {
             log.synced_bytes = update(log.synced_bytes);
         }
     }
 }
 
-impl Storage for Log {
+impl WalStorage for SimLog {
     fn size(&self) -> io::Result<u64> {
         self.file.size()
     }
@@ -211,24 +216,25 @@ impl Storage for Log {
     fn append(&self, bytes: &[u8]) -> io::Result<()> {
         self.check_access()?;
         let mut state = lock(&self.disk.state);
-        if state.full == 0 || bytes.is_empty() {
+        if state.active_fills == 0 || bytes.is_empty() {
             return self.file.append(bytes);
         }
         state.failed_writes += 1;
-        self.file.append(&bytes[..state.random.between(0, bytes.len() as u64 - 1) as usize])?;
+        // Simulate a torn write: a random prefix reaches the file before the error.
+        self.file.append(&bytes[..state.rng.between(0, bytes.len() as u64 - 1) as usize])?;
         Err(io::ErrorKind::StorageFull.into())
     }
 
     fn sync(&self) -> io::Result<()> {
         self.check_access()?;
         let size = self.file.size()?;
-        self.update_synced(|_| size);
+        self.update_synced_bytes(|_| size);
         Ok(())
     }
 
     fn truncate(&self, size: u64) -> io::Result<()> {
         self.check_access()?;
-        self.update_synced(|synced| synced.min(size));
+        self.update_synced_bytes(|synced_bytes| synced_bytes.min(size));
         self.file.truncate(size)
     }
 }

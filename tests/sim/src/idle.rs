@@ -9,7 +9,7 @@ thread_local! {
     static WAITERS: RefCell<VecDeque<oneshot::Sender<()>>> = const { RefCell::new(VecDeque::new()) };
 }
 
-pub(crate) async fn idle() {
+pub(crate) async fn wait_until_idle() {
     let (sender, receiver) = oneshot::channel();
     WAITERS.with_borrow_mut(|waiters| waiters.push_back(sender));
     let _ = receiver.await;

@@ -1,37 +1,41 @@
 //! Runs Titan's real driver, handover, replication and request code on one thread, in virtual time, under a seeded
 //! schedule of user actions and faults.
 //!
-//! - `scenario`, `workload`, `project`: what a seed stands for. `simulation`: runs it.
-//! - `user`, `controls`, `faults`, `changes`: its steps. `terminal`: what the user sees.
-//! - `world`, `process`, `network`, `disk`, `clock`, `idle`: simulated machines. `platform`: connects the product to them.
-//! - `agent`: the real agent core with virtual commands.
-//! - `oracle`: checks each [`Rule`]. `outcome`, `trace`: what a run reports.
+//! - `scenario`, `workload`, `project`: generate the cluster, the batch and its input files from a seed.
+//! - `simulation`: runs a scenario.
+//! - `user`, `controls`, `faults`, `manager_changes`: execute the steps of a scenario.
+//! - `terminal`: forwards user-visible output to the oracle.
+//! - `world`, `process`, `network`, `disk`, `clock`, `idle`: simulate the machines.
+//! - `transport`: connects the production code to the simulated network.
+//! - `agent`: runs the real agent core with simulated commands.
+//! - `oracle`: checks each [`OracleRule`].
+//! - `outcome`, `trace`: report the result and the events of a simulation.
 
 #![cfg(target_os = "linux")]
 
 mod agent;
-mod changes;
 mod clock;
 mod controls;
 mod disk;
 mod faults;
 mod idle;
+mod manager_changes;
 mod network;
 mod oracle;
 mod outcome;
-mod platform;
 mod process;
 mod project;
 mod scenario;
 mod simulation;
 mod terminal;
 mod trace;
+mod transport;
 mod user;
 mod workload;
 mod world;
 
 pub use clock::wall_clock;
-pub use disk::refuses_write;
-pub use outcome::{Outcome, Rule, Violation};
-pub use scenario::Scenario;
-pub use simulation::{Trace, simulate};
+pub use disk::should_fail_write;
+pub use outcome::{OracleRule, RuleViolation, SimulationOutcome};
+pub use scenario::SimScenario;
+pub use simulation::{TraceMode, simulate};

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use titan_platform::sync::lock;
-use titan_random::Random;
+use titan_random::SeededRng;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
@@ -19,54 +19,57 @@ use crate::scenario::MachineId;
 const BUFFER_BYTES: usize = 128 << 10;
 /// Interval at which an unanswered connection request is retransmitted.
 const SYN_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval at which [`CloseWatch`] checks its connection.
-const CLOSE_INTERVAL: Duration = Duration::from_millis(20);
+/// Interval at which [`CloseWatcher`] polls its connection.
+const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// One direction between two machines: source and destination.
+/// A directed link between two machines: `(source, destination)`.
 pub(crate) type Route = (MachineId, MachineId);
 
 /// The network between all machines.
-pub(crate) struct Network(Mutex<State>);
+pub(crate) struct SimNetwork(Mutex<NetworkState>);
 
-struct State {
-    random: Random,
+struct NetworkState {
+    rng: SeededRng,
     max_latency_ms: u64,
-    /// Number of faults that currently block each route.
-    blocked: BTreeMap<Route, u32>,
-    pipes: Vec<Weak<Mutex<Pipe>>>,
+    /// Number of active faults that block each route.
+    blocked_routes: BTreeMap<Route, u32>,
+    pipes: Vec<Weak<Mutex<SimPipe>>>,
 }
 
 /// One direction of a connection.
-struct Pipe {
+struct SimPipe {
     route: Route,
-    random: Random,
+    rng: SeededRng,
     max_latency_ms: u64,
-    /// Segments with their arrival times. An empty segment is the end of the stream.
+    /// Segments with their arrival times. An empty segment marks EOF.
     segments: VecDeque<(Instant, Bytes)>,
     buffered_bytes: usize,
     is_blocked: bool,
     is_write_closed: bool,
     is_read_closed: bool,
-    health: Health,
-    reverse: Weak<Mutex<Pipe>>,
-    reader: Option<Waker>,
-    writer: Option<Waker>,
+    status: PipeStatus,
+    reverse: Weak<Mutex<SimPipe>>,
+    read_waker: Option<Waker>,
+    write_waker: Option<Waker>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Health {
+enum PipeStatus {
     Open,
-    /// One machine lost power. The other notices only when it writes after the reboot.
+    /// One machine crashed or lost power. Its peer notices only on the first write after that machine is reachable
+    /// again.
     HalfOpen,
     Reset,
 }
 
-impl Pipe {
+impl SimPipe {
     fn push(&mut self, bytes: Bytes) {
         self.buffered_bytes += bytes.len();
-        // Even a local peer must not see the end of the stream while a killed process is being dropped.
-        let extra = Duration::from_millis(bytes.is_empty().into());
-        let arrival = Instant::now() + self.random.millis(self.max_latency_ms / 2, self.max_latency_ms) + extra;
+        // Delay EOF by at least 1 ms, so that even a local peer cannot see it while a killed process is still being
+        // dropped.
+        let eof_delay = Duration::from_millis(bytes.is_empty().into());
+        let arrival =
+            Instant::now() + self.rng.millis_between(self.max_latency_ms / 2, self.max_latency_ms) + eof_delay;
         self.segments.push_back((arrival, bytes));
         if self.segments.len() == 1 {
             self.wake();
@@ -74,14 +77,14 @@ impl Pipe {
     }
 
     fn close(&mut self) {
-        if !std::mem::replace(&mut self.is_write_closed, true) && self.health == Health::Open {
+        if !std::mem::replace(&mut self.is_write_closed, true) && self.status == PipeStatus::Open {
             self.push(Bytes::new());
         }
     }
 
-    fn set_health(&mut self, health: Health) {
-        if self.health != Health::Reset {
-            self.health = health;
+    fn set_status(&mut self, status: PipeStatus) {
+        if self.status != PipeStatus::Reset {
+            self.status = status;
             self.buffered_bytes = 0;
             self.segments.clear();
             self.wake();
@@ -89,153 +92,153 @@ impl Pipe {
     }
 
     fn wake(&mut self) {
-        self.reader.take().into_iter().chain(self.writer.take()).for_each(Waker::wake);
+        self.read_waker.take().into_iter().chain(self.write_waker.take()).for_each(Waker::wake);
     }
 }
 
-impl Network {
-    pub(crate) fn new(random: Random, max_latency_ms: u64) -> Self {
-        Self(Mutex::new(State { random, max_latency_ms, blocked: BTreeMap::new(), pipes: Vec::new() }))
+impl SimNetwork {
+    pub(crate) fn new(rng: SeededRng, max_latency_ms: u64) -> Self {
+        Self(Mutex::new(NetworkState { rng, max_latency_ms, blocked_routes: BTreeMap::new(), pipes: Vec::new() }))
     }
 
-    /// Waits for a round trip between two machines. Never returns while they are partitioned.
+    /// Waits for one round trip between two machines, retrying for as long as they are partitioned.
     pub(crate) async fn round_trip(&self, from: MachineId, to: MachineId) {
         loop {
             let latency_ms = lock(&self.0).latency_ms((from, to));
             sleep(Duration::from_millis(1 + latency_ms)).await;
-            if [(from, to), (to, from)].iter().all(|route| !lock(&self.0).blocked.contains_key(route)) {
+            if [(from, to), (to, from)].iter().all(|route| !lock(&self.0).blocked_routes.contains_key(route)) {
                 return;
             }
             sleep(SYN_INTERVAL).await;
         }
     }
 
-    /// Creates a connection and returns its ends on `from` and on `to`.
-    pub(crate) fn pair(&self, from: MachineId, to: MachineId) -> (Socket, Socket) {
+    /// Creates a connection, and returns the socket on `from` and the socket on `to`.
+    pub(crate) fn connect(&self, from: MachineId, to: MachineId) -> (SimSocket, SimSocket) {
         let mut state = lock(&self.0);
         state.pipes.retain(|pipe| pipe.strong_count() > 0);
-        let forward = state.pipe((from, to));
-        let backward = state.pipe((to, from));
+        let forward = state.new_pipe((from, to));
+        let backward = state.new_pipe((to, from));
         lock(&forward).reverse = Arc::downgrade(&backward);
         lock(&backward).reverse = Arc::downgrade(&forward);
-        (Socket::new(&backward, &forward), Socket::new(&forward, &backward))
+        (SimSocket::new(&backward, &forward), SimSocket::new(&forward, &backward))
     }
 
-    /// Drops all packets on these routes until [`Self::unblock`]. Connections recover afterwards, as with retransmission.
+    /// Blocks all traffic on `routes` until [`Self::unblock`] is called. No data is lost, as with TCP retransmission.
     pub(crate) fn block(&self, routes: &[Route]) {
         let mut state = lock(&self.0);
-        routes.iter().for_each(|route| *state.blocked.entry(*route).or_default() += 1);
-        state.apply_blocks();
+        routes.iter().for_each(|route| *state.blocked_routes.entry(*route).or_default() += 1);
+        state.update_blocked_pipes();
     }
 
     pub(crate) fn unblock(&self, routes: &[Route]) {
         let mut state = lock(&self.0);
-        routes.iter().for_each(|route| *state.blocked.entry(*route).or_default() -= 1);
-        state.blocked.retain(|_, count| *count > 0);
-        state.apply_blocks();
+        routes.iter().for_each(|route| *state.blocked_routes.entry(*route).or_default() -= 1);
+        state.blocked_routes.retain(|_, count| *count > 0);
+        state.update_blocked_pipes();
     }
 
     /// Resets all connections between a machine and the others.
     pub(crate) fn reset(&self, machine: MachineId) {
-        self.set_health(machine, Health::Reset);
+        self.set_status(machine, PipeStatus::Reset);
     }
 
-    /// Makes a machine forget its connections without notifying its peers.
-    pub(crate) fn forget(&self, machine: MachineId) {
-        self.set_health(machine, Health::HalfOpen);
+    /// Discards a machine's connections without notifying its peers.
+    pub(crate) fn make_half_open(&self, machine: MachineId) {
+        self.set_status(machine, PipeStatus::HalfOpen);
     }
 
-    fn set_health(&self, machine: MachineId, health: Health) {
+    fn set_status(&self, machine: MachineId, status: PipeStatus) {
         for pipe in lock(&self.0).pipes.iter().filter_map(Weak::upgrade) {
             let mut pipe = lock(&pipe);
             if (pipe.route.0 == machine) != (pipe.route.1 == machine) {
-                pipe.set_health(health);
+                pipe.set_status(status);
             }
         }
     }
 }
 
-impl State {
+impl NetworkState {
     fn latency_ms(&self, (from, to): Route) -> u64 {
         if from == to { 0 } else { self.max_latency_ms }
     }
 
-    fn pipe(&mut self, route: Route) -> Arc<Mutex<Pipe>> {
-        let pipe = Arc::new(Mutex::new(Pipe {
+    fn new_pipe(&mut self, route: Route) -> Arc<Mutex<SimPipe>> {
+        let pipe = Arc::new(Mutex::new(SimPipe {
             route,
-            random: self.random.fork(),
+            rng: self.rng.fork(),
             max_latency_ms: self.latency_ms(route),
             segments: VecDeque::new(),
             buffered_bytes: 0,
-            is_blocked: self.blocked.contains_key(&route),
+            is_blocked: self.blocked_routes.contains_key(&route),
             is_write_closed: false,
             is_read_closed: false,
-            health: Health::Open,
+            status: PipeStatus::Open,
             reverse: Weak::new(),
-            reader: None,
-            writer: None,
+            read_waker: None,
+            write_waker: None,
         }));
         self.pipes.push(Arc::downgrade(&pipe));
         pipe
     }
 
-    fn apply_blocks(&self) {
+    fn update_blocked_pipes(&self) {
         for pipe in self.pipes.iter().filter_map(Weak::upgrade) {
             let mut pipe = lock(&pipe);
-            pipe.is_blocked = self.blocked.contains_key(&pipe.route);
+            pipe.is_blocked = self.blocked_routes.contains_key(&pipe.route);
             pipe.wake();
         }
     }
 }
 
 /// One end of a connection.
-pub(crate) struct Socket {
-    pub(crate) reader: Reader,
-    pub(crate) writer: Writer,
+pub(crate) struct SimSocket {
+    pub(crate) reader: SimReadHalf,
+    pub(crate) writer: SimWriteHalf,
 }
 
-impl Socket {
-    fn new(incoming: &Arc<Mutex<Pipe>>, outgoing: &Arc<Mutex<Pipe>>) -> Self {
-        let reader = Reader { pipe: Arc::clone(incoming), timer: Box::pin(sleep_until(Instant::now())) };
-        Self { reader, writer: Writer(Arc::clone(outgoing)) }
+impl SimSocket {
+    fn new(incoming: &Arc<Mutex<SimPipe>>, outgoing: &Arc<Mutex<SimPipe>>) -> Self {
+        let reader = SimReadHalf { pipe: Arc::clone(incoming), timer: Box::pin(sleep_until(Instant::now())) };
+        Self { reader, writer: SimWriteHalf(Arc::clone(outgoing)) }
     }
 
-    pub(crate) fn close_watch(&self) -> CloseWatch {
-        CloseWatch(Arc::clone(&self.reader.pipe))
+    pub(crate) fn close_watcher(&self) -> CloseWatcher {
+        CloseWatcher(Arc::clone(&self.reader.pipe))
     }
 }
 
 /// Detects that the peer has closed a connection, without reading from it.
-pub(crate) struct CloseWatch(Arc<Mutex<Pipe>>);
+pub(crate) struct CloseWatcher(Arc<Mutex<SimPipe>>);
 
-impl CloseWatch {
+impl CloseWatcher {
     pub(crate) async fn wait(&self) {
-        let is_closed = |pipe: &Pipe| match pipe.health {
-            Health::Open => pipe.is_write_closed && !pipe.is_blocked,
-            Health::HalfOpen => false,
-            Health::Reset => true,
+        let is_closed = |pipe: &SimPipe| match pipe.status {
+            PipeStatus::Open => pipe.is_write_closed && !pipe.is_blocked,
+            PipeStatus::HalfOpen => false,
+            PipeStatus::Reset => true,
         };
         while !is_closed(&lock(&self.0)) {
-            sleep(CLOSE_INTERVAL).await;
+            sleep(CLOSE_POLL_INTERVAL).await;
         }
     }
 }
 
-pub(crate) struct Reader {
-    pipe: Arc<Mutex<Pipe>>,
+pub(crate) struct SimReadHalf {
+    pipe: Arc<Mutex<SimPipe>>,
     timer: Pin<Box<Sleep>>,
 }
 
-impl AsyncRead for Reader {
-    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+impl AsyncRead for SimReadHalf {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let Self { pipe, timer } = self.get_mut();
         let pipe = &mut *lock(pipe);
-        if pipe.health == Health::Reset {
+        if pipe.status == PipeStatus::Reset {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         }
-        pipe.reader = Some(context.waker().clone());
-        // A half-open connection has lost bytes, so nothing that follows them arrives.
-        let is_open = pipe.health == Health::Open && !pipe.is_blocked;
+        pipe.read_waker = Some(cx.waker().clone());
+        // A half-open connection has lost bytes, so no later segment can be delivered.
+        let is_open = pipe.status == PipeStatus::Open && !pipe.is_blocked;
         let Some((arrival, bytes)) = pipe.segments.front_mut().filter(|_| is_open) else {
             return Poll::Pending;
         };
@@ -243,21 +246,22 @@ impl AsyncRead for Reader {
             if timer.deadline() != *arrival {
                 timer.as_mut().reset(*arrival);
             }
-            ready!(timer.as_mut().poll(context));
+            ready!(timer.as_mut().poll(cx));
         }
         let length = bytes.len().min(buffer.remaining());
         buffer.put_slice(&bytes[..length]);
         bytes.advance(length);
+        // The EOF segment is never removed, so every later read also returns EOF.
         if length > 0 && bytes.is_empty() {
             pipe.segments.pop_front();
         }
         pipe.buffered_bytes -= length;
-        pipe.writer.take().into_iter().for_each(Waker::wake);
+        pipe.write_waker.take().into_iter().for_each(Waker::wake);
         Poll::Ready(Ok(()))
     }
 }
 
-impl Drop for Reader {
+impl Drop for SimReadHalf {
     fn drop(&mut self) {
         let mut pipe = lock(&self.pipe);
         pipe.is_read_closed = true;
@@ -265,27 +269,27 @@ impl Drop for Reader {
     }
 }
 
-pub(crate) struct Writer(Arc<Mutex<Pipe>>);
+pub(crate) struct SimWriteHalf(Arc<Mutex<SimPipe>>);
 
-impl Writer {
-    /// Writes as much as fits into the buffer, without waiting.
-    pub(crate) fn write_now(&mut self, bytes: &[u8]) {
+impl SimWriteHalf {
+    /// Writes as many bytes as fit into the socket buffer, and discards the rest.
+    pub(crate) fn write_nonblocking(&mut self, bytes: &[u8]) {
         let _ = Pin::new(self).poll_write(&mut Context::from_waker(Waker::noop()), bytes);
     }
 }
 
-impl AsyncWrite for Writer {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+impl AsyncWrite for SimWriteHalf {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let mut pipe = lock(&self.0);
-        if pipe.health == Health::HalfOpen && !pipe.is_blocked {
-            pipe.set_health(Health::Reset);
-            pipe.reverse.upgrade().inspect(|reverse| lock(reverse).set_health(Health::Reset));
+        if pipe.status == PipeStatus::HalfOpen && !pipe.is_blocked {
+            pipe.set_status(PipeStatus::Reset);
+            pipe.reverse.upgrade().inspect(|reverse| lock(reverse).set_status(PipeStatus::Reset));
         }
-        if pipe.health == Health::Reset || pipe.is_write_closed || (pipe.is_read_closed && !pipe.is_blocked) {
+        if pipe.status == PipeStatus::Reset || pipe.is_write_closed || (pipe.is_read_closed && !pipe.is_blocked) {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
         if pipe.buffered_bytes == BUFFER_BYTES {
-            pipe.writer = Some(context.waker().clone());
+            pipe.write_waker = Some(cx.waker().clone());
             return Poll::Pending;
         }
         let length = bytes.len().min(BUFFER_BYTES - pipe.buffered_bytes);
@@ -305,7 +309,7 @@ impl AsyncWrite for Writer {
     }
 }
 
-impl Drop for Writer {
+impl Drop for SimWriteHalf {
     fn drop(&mut self) {
         lock(&self.0).close();
     }

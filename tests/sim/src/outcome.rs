@@ -1,66 +1,68 @@
-//! The result of one simulation, as it passes from the process that ran it to the runner.
+//! The result of one simulation, which the child process sends to the runner as JSON.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// What happened in one simulation.
+/// The result of one simulation.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Outcome {
-    /// The first broken rule.
-    pub violation: Option<Violation>,
+pub struct SimulationOutcome {
+    /// The first rule violation, if any.
+    pub violation: Option<RuleViolation>,
     /// How often each kind of event occurred.
     pub counts: BTreeMap<String, u64>,
 }
 
-/// A broken rule.
+/// A violation of an [`OracleRule`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Violation {
-    /// The rule.
-    pub rule: Rule,
-    /// What the oracle saw.
+pub struct RuleViolation {
+    /// The violated rule.
+    pub rule: OracleRule,
+    /// A description of the behavior that violated the rule.
     pub detail: String,
 }
 
 /// A guarantee that the simulation checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Rule {
-    /// Every task ends, and results that were acknowledged before a cancel are delivered.
+pub enum OracleRule {
+    /// Every task reaches a final state, and results that were acknowledged before a cancellation are delivered.
     LostTask,
-    /// A task's reported state matches what ran, and is reported again only after a crash.
+    /// A task's reported state matches its executions. A task is reported twice only after a crash.
     Result,
-    /// A task gets its own value, and its output is whole and comes from one attempt.
+    /// A task receives the correct value, and its output is complete and comes from a single attempt.
     Output,
     /// Each result's bytes are printed exactly once, unless the local disk fails.
     Stdout,
-    /// A task gets its inputs and its chunk, its output file comes from the reported attempt, and no other file appears.
+    /// A task receives its input files and its stdin chunk. Its output file comes from the reported attempt, and no
+    /// other file appears in the project.
     Files,
-    /// Retry waits and the gaps of `--delay` are never shortened.
+    /// Retry delays and the `--delay` between starts are never shortened.
     Wait,
-    /// With healthy hosts, a change of manager changes no execution, output, file, warning, outcome or exit code.
+    /// With healthy hosts, replacing the manager does not affect executions, output, files, warnings, the outcome or
+    /// the exit code.
     Difference,
     /// A task with side effects never runs twice at once.
     Overlap,
-    /// A task starts again only if its agent failed, its lease expired, it has a retry left, or Ctrl-C or a full local
-    /// disk interrupted it.
+    /// A task runs again only if its agent failed, its lease expired, it failed with retries remaining, or it was
+    /// interrupted by Ctrl-C or a full local disk.
     Rerun,
-    /// A task starts only after the job that it waits for has succeeded.
+    /// A task starts only after the job that it depends on has succeeded.
     Dependency,
-    /// An acknowledged cancel takes effect.
+    /// An acknowledged cancellation of the batch takes effect.
     Cancel,
-    /// After an acknowledged pause, drain or cancel of a task, the tasks that it concerns do not start.
+    /// After an acknowledged pause, drain or task cancellation, the affected tasks do not start.
     Control,
-    /// An acknowledged update reaches all replicas.
+    /// An acknowledged service update reaches all replicas.
     Update,
-    /// A detach that fails leaves the batch running.
+    /// A detach fails only because of a fault, or a race with another command or with batch completion.
     Detach,
-    /// Status counts only tasks that have succeeded as completed.
+    /// `titan status` counts a task as completed only if it has succeeded.
     Status,
-    /// Commands succeed while nothing fails.
+    /// User commands succeed in the absence of faults.
     Command,
-    /// Nothing is left running or stored on the hosts.
+    /// No processes or files remain on the hosts after the batch.
     Leftover,
-    /// The batch ends within a limit after the last fault.
+    /// The batch finishes within a bounded time after the last fault.
     Liveness,
     /// No code panics, including the manager's invariant check.
     Panic,
@@ -68,9 +70,9 @@ pub enum Rule {
     Hang,
 }
 
-impl Outcome {
-    /// Creates the outcome of a simulation that broke off.
-    pub fn failed(rule: Rule, detail: String) -> Self {
-        Self { violation: Some(Violation { rule, detail }), counts: BTreeMap::new() }
+impl SimulationOutcome {
+    /// Creates the outcome of a simulation that was aborted by a violation of `rule`.
+    pub fn failed(rule: OracleRule, detail: String) -> Self {
+        Self { violation: Some(RuleViolation { rule, detail }), counts: BTreeMap::new() }
     }
 }

@@ -1,4 +1,6 @@
-//! A simulated process: a main future and its "threads", which start late, wake up late and die together.
+//! A simulated process: a main future, plus one future for each of its threads.
+//!
+//! Threads start and wake up after random delays, and all of them stop when the process exits.
 
 use std::future::{Future, poll_fn};
 use std::path::Path;
@@ -9,55 +11,55 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use titan_platform::sync::lock;
-use titan_random::Random;
-use titan_store::system::{BoxFuture, Network, System};
-use titan_wal::Storage;
+use titan_random::SeededRng;
+use titan_store::system::{BoxFuture, NetworkWatcher, System};
+use titan_wal::WalStorage;
 use tokio::task::{AbortHandle, spawn_local};
 use tokio::time::{Instant, sleep};
 use tracing::info;
 
-use crate::disk::Disk;
-use crate::idle::idle;
+use crate::disk::SimDisk;
+use crate::idle::wait_until_idle;
 use crate::oracle::Oracle;
-use crate::scenario::{Delays, MachineId};
-use crate::trace::in_process;
+use crate::scenario::{MachineId, MaxDelays};
+use crate::trace::with_process_name;
 
-/// The machine that a process runs on, from its last boot.
+/// The current boot of the machine that a process runs on.
 #[derive(Clone)]
-pub(crate) struct Boot {
+pub(crate) struct BootInfo {
     pub(crate) machine: MachineId,
     pub(crate) id: String,
-    pub(crate) at: Instant,
-    pub(crate) disk: Arc<Disk>,
+    pub(crate) started_at: Instant,
+    pub(crate) disk: Arc<SimDisk>,
 }
 
-pub(crate) struct Process {
+pub(crate) struct SimProcess {
     name: Arc<str>,
-    boot: Boot,
+    boot: BootInfo,
     oracle: Arc<Oracle>,
-    delays: Delays,
-    random: Mutex<Random>,
+    delays: MaxDelays,
+    rng: Mutex<SeededRng>,
     tasks: Mutex<Vec<AbortHandle>>,
     is_alive: AtomicBool,
 }
 
-impl Process {
-    pub(crate) fn new(name: &str, boot: Boot, oracle: Arc<Oracle>, delays: Delays, random: Random) -> Arc<Self> {
+impl SimProcess {
+    pub(crate) fn new(name: &str, boot: BootInfo, oracle: Arc<Oracle>, delays: MaxDelays, rng: SeededRng) -> Arc<Self> {
         Arc::new(Self {
             name: name.into(),
             boot,
             oracle,
             delays,
-            random: Mutex::new(random),
+            rng: Mutex::new(rng),
             tasks: Mutex::default(),
             is_alive: AtomicBool::new(true),
         })
     }
 
-    /// Runs the main function after the start-up delay. When it returns, the threads die with the process.
+    /// Runs `main` after a random startup delay. When `main` returns, all threads of the process are aborted.
     pub(crate) fn start(self: &Arc<Self>, main: impl Future<Output = ()> + 'static) {
         let process = Arc::clone(self);
-        let delay = lock(&self.random).millis(1, self.delays.process_start_ms);
+        let delay = lock(&self.rng).millis_between(1, self.delays.process_start_ms);
         self.spawn(async move {
             sleep(delay).await;
             main.await;
@@ -69,7 +71,7 @@ impl Process {
         if self.is_alive() {
             let name = Arc::clone(&self.name);
             let mut future = Box::pin(future);
-            let task = spawn_local(poll_fn(move |context| in_process(&name, || future.as_mut().poll(context))));
+            let task = spawn_local(poll_fn(move |cx| with_process_name(&name, || future.as_mut().poll(cx))));
             lock(&self.tasks).push(task.abort_handle());
         }
     }
@@ -90,61 +92,63 @@ impl Process {
 
 /// Kills the selected processes of one machine at the same instant, as SIGKILL does.
 ///
-/// Dropping their futures runs destructors that SIGKILL would not. The disk is hidden meanwhile, so that they delete nothing.
-pub(crate) async fn kill(select: impl FnOnce() -> Vec<Arc<Process>>) {
-    static ONE_AT_A_TIME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
-    let _turn = ONE_AT_A_TIME.lock().await;
-    idle().await;
-    let processes: Vec<_> = select().into_iter().filter(|process| process.is_alive()).collect();
+/// Dropping their futures runs destructors, which would not run after SIGKILL. The disk is hidden during the drop, so
+/// that those destructors cannot delete files.
+pub(crate) async fn kill(select_processes: impl FnOnce() -> Vec<Arc<SimProcess>>) {
+    static KILL_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+    let _kill_guard = KILL_LOCK.lock().await;
+    wait_until_idle().await;
+    let processes: Vec<_> = select_processes().into_iter().filter(|process| process.is_alive()).collect();
     let Some(first) = processes.first() else { return };
-    let hidden = first.boot.disk.hide();
+    let hidden_disk = first.boot.disk.hide();
     for process in &processes {
         info!("killing {}", process.name);
         lock(&process.tasks).drain(..).for_each(|task| task.abort());
     }
-    idle().await;
-    drop(hidden);
+    wait_until_idle().await;
+    drop(hidden_disk);
     processes.iter().for_each(|process| process.abort());
 }
 
-impl fmt::Debug for Process {
+impl fmt::Debug for SimProcess {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(&self.name)
     }
 }
 
-/// Runs a thread that takes up to `max_delay_ms` to react each time that it is woken.
-async fn sluggish(mut thread: BoxFuture<'static, ()>, mut random: Random, max_delay_ms: u64) {
-    while poll_fn(|context| Poll::Ready(thread.as_mut().poll(context))).await.is_pending() {
+/// Runs `thread`, delaying half of its wakeups by up to `max_delay_ms`.
+async fn run_with_wakeup_delays(mut thread: BoxFuture<'static, ()>, mut rng: SeededRng, max_delay_ms: u64) {
+    while poll_fn(|cx| Poll::Ready(thread.as_mut().poll(cx))).await.is_pending() {
+        // Stay pending until the waker that `thread` has just registered fires.
         let mut is_woken = false;
         poll_fn(|_| if std::mem::replace(&mut is_woken, true) { Poll::Ready(()) } else { Poll::Pending }).await;
-        if random.chance(50) {
-            sleep(random.millis(1, max_delay_ms)).await;
+        if rng.percent_chance(50) {
+            sleep(rng.millis_between(1, max_delay_ms)).await;
         }
     }
 }
 
-impl System for Process {
+impl System for SimProcess {
     fn boot_id(&self) -> String {
         self.boot.id.clone()
     }
 
     fn uptime(&self) -> Duration {
-        self.boot.at.elapsed()
+        self.boot.started_at.elapsed()
     }
 
     fn spawn_thread(&self, _name: &str, thread: BoxFuture<'static, ()>) -> io::Result<()> {
-        let mut random = lock(&self.random).fork();
-        let Delays { thread_start_ms, thread_wake_ms, .. } = self.delays;
+        let mut rng = lock(&self.rng).fork();
+        let MaxDelays { thread_start_ms, thread_wake_ms, .. } = self.delays;
         self.spawn(async move {
-            sleep(random.millis(0, thread_start_ms)).await;
-            if thread_wake_ms == 0 { thread.await } else { sluggish(thread, random, thread_wake_ms).await }
+            sleep(rng.millis_between(0, thread_start_ms)).await;
+            if thread_wake_ms == 0 { thread.await } else { run_with_wakeup_delays(thread, rng, thread_wake_ms).await }
         });
         Ok(())
     }
 
     fn spawn_blocking(&self, work: Box<dyn FnOnce() + Send>) {
-        let delay = lock(&self.random).millis(1, 1 + self.delays.thread_wake_ms);
+        let delay = lock(&self.rng).millis_between(1, 1 + self.delays.thread_wake_ms);
         self.spawn(async move {
             sleep(delay).await;
             work();
@@ -155,13 +159,14 @@ impl System for Process {
         Box::pin(sleep(duration))
     }
 
-    fn open_log(&self, path: &Path) -> io::Result<Arc<dyn Storage>> {
+    fn open_log(&self, path: &Path) -> io::Result<Arc<dyn WalStorage>> {
         self.boot.disk.open_log(path)
     }
 
-    fn network_changes(&self) -> Network {
-        // Only a manager asks for this, once, before it connects to its hosts.
-        self.oracle.manager_started(self.boot.machine);
-        Network::constant()
+    fn network_changes(&self) -> NetworkWatcher {
+        // Only a manager calls this method, once, before it connects to its hosts. The call therefore marks a manager's
+        // start.
+        self.oracle.record_manager_start(self.boot.machine);
+        NetworkWatcher::disabled()
     }
 }

@@ -1,4 +1,4 @@
-//! The user's directory: the inputs of the tasks, and the outputs that Titan delivers.
+//! The user's project directory, which holds the tasks' inputs and the outputs that Titan delivers.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -8,35 +8,35 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use titan_proto::id::TaskId;
-use titan_random::Random;
+use titan_random::SeededRng;
 
-use crate::disk::files_below;
-use crate::scenario::{JobPlan, Scenario, ValueSource};
+use crate::disk::list_files_recursively;
+use crate::scenario::{JobPlan, SimScenario, ValueSource};
 
-/// The list of values, or the data that is split.
+/// Name of the file that holds the list of values, or the data to split into chunks.
 pub(crate) const SOURCE_FILE: &str = "source";
-/// The path of a task's input, without its number.
+/// Path of a task's input file, without the task number.
 pub(crate) const INPUT_PREFIX: &str = "in/";
 pub(crate) const LINES_PER_CHUNK: u64 = 3;
 const LINE_BYTES: u64 = 16;
 
 /// File contents by relative path.
-pub(crate) type Tree = BTreeMap<String, Vec<u8>>;
+pub(crate) type FileContents = BTreeMap<String, Vec<u8>>;
 
-pub(crate) struct Project {
+pub(crate) struct SimProject {
     path: PathBuf,
     /// The files that exist before the batch starts.
-    pub(crate) inputs: Tree,
+    pub(crate) inputs: FileContents,
 }
 
-impl Project {
-    pub(crate) fn create(scenario: &Scenario, path: PathBuf) -> io::Result<Self> {
-        let inputs = inputs(scenario);
+impl SimProject {
+    pub(crate) fn create(scenario: &SimScenario, path: PathBuf) -> io::Result<Self> {
+        let inputs = generate_inputs(scenario);
         fs::create_dir_all(path.join(INPUT_PREFIX))?;
         for (name, content) in &inputs {
             let mut file = File::create(path.join(name))?;
             file.write_all(content)?;
-            // The time ends up in messages, whose lengths must be reproducible.
+            // Use a fixed mtime: it is encoded in messages, whose lengths must be reproducible.
             file.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(1 << 30))?;
         }
         Ok(Self { path, inputs })
@@ -50,54 +50,56 @@ impl Project {
         fs::read(self.path.join(name)).ok()
     }
 
-    pub(crate) fn read_all(&self) -> Tree {
-        let read =
+    pub(crate) fn read_all(&self) -> FileContents {
+        let read_entry =
             |path: PathBuf| Some((path.strip_prefix(&self.path).ok()?.to_str()?.to_owned(), fs::read(&path).ok()?));
-        files_below(&self.path).into_iter().filter_map(read).collect()
+        list_files_recursively(&self.path).into_iter().filter_map(read_entry).collect()
     }
 }
 
-fn inputs(scenario: &Scenario) -> Tree {
-    let mut inputs = Tree::new();
-    let mut random = Random::new(scenario.seed);
+fn generate_inputs(scenario: &SimScenario) -> FileContents {
+    let mut inputs = FileContents::new();
+    let mut rng = SeededRng::new(scenario.seed);
     for job in &scenario.jobs {
-        let own = (0..job.tasks.len() as u32).filter(|_| job.files.has_input).map(input_path);
-        for name in own.chain(job.files.syncs.then(|| "script".to_owned())) {
-            let length = random.pick(&[0, 10, 10, 50, 50, 200, 200, 200, 1_000, 20_000]);
-            inputs.insert(name, random.bytes(length));
+        let task_inputs = (0..job.tasks.len() as u32).filter(|_| job.files.has_input).map(input_path);
+        for name in task_inputs.chain(job.files.syncs_project.then(|| "script".to_owned())) {
+            let length = rng.pick(&[0, 10, 10, 50, 50, 200, 200, 200, 1_000, 20_000]);
+            inputs.insert(name, rng.bytes(length));
         }
         if job.source == ValueSource::File {
-            inputs.insert(SOURCE_FILE.to_owned(), values(job).join(&b'\n'));
+            inputs.insert(SOURCE_FILE.to_owned(), initial_values(job).join(&b'\n'));
         } else if job.source.is_split() {
-            let line = |number| format!("{number:0width$}\n", width = LINE_BYTES as usize - 1).into_bytes();
-            inputs
-                .insert(SOURCE_FILE.to_owned(), (0..job.tasks.len() as u64 * LINES_PER_CHUNK).flat_map(line).collect());
+            let format_line = |number| format!("{number:0width$}\n", width = LINE_BYTES as usize - 1).into_bytes();
+            inputs.insert(
+                SOURCE_FILE.to_owned(),
+                (0..job.tasks.len() as u64 * LINES_PER_CHUNK).flat_map(format_line).collect(),
+            );
         }
     }
     inputs
 }
 
-pub(crate) fn value_of(index: u32) -> String {
+pub(crate) fn task_value(index: u32) -> String {
     format!("value{index}")
 }
 
 /// Returns the values that a job is submitted with.
-pub(crate) fn values(plan: &JobPlan) -> Vec<Vec<u8>> {
-    (0..(plan.tasks.len() - plan.added) as u32).map(|index| value_of(index).into_bytes()).collect()
+pub(crate) fn initial_values(plan: &JobPlan) -> Vec<Vec<u8>> {
+    (0..(plan.tasks.len() - plan.added_task_count) as u32).map(|index| task_value(index).into_bytes()).collect()
 }
 
-/// Returns the position of a task's chunk in [`SOURCE_FILE`].
-pub(crate) fn chunk_of(index: u32) -> Range<usize> {
+/// Returns the byte range of a task's chunk in [`SOURCE_FILE`].
+pub(crate) fn chunk_range(index: u32) -> Range<usize> {
     let index = index as usize;
-    let bytes = (LINES_PER_CHUNK * LINE_BYTES) as usize;
-    index * bytes..(index + 1) * bytes
+    let chunk_bytes = (LINES_PER_CHUNK * LINE_BYTES) as usize;
+    index * chunk_bytes..(index + 1) * chunk_bytes
 }
 
 pub(crate) fn input_path(index: u32) -> String {
     format!("{INPUT_PREFIX}{}", index + 1)
 }
 
-/// Returns the path of a job's outputs, without the task's number.
+/// Returns the path of a job's output files, without the task number.
 pub(crate) fn output_prefix(job: usize) -> String {
     format!("out/job{job}-")
 }

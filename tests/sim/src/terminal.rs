@@ -1,108 +1,112 @@
-//! Shows the oracle what the user of a foreground process would see.
+//! Forwards the user-visible output of a foreground process to the oracle.
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use titan_engine::driver::Observer;
+use titan_engine::driver::BatchObserver;
 use titan_engine::driver::notification::Notification;
-use titan_engine::sinks::Reporter;
+use titan_engine::sinks::ResultReporter;
 use titan_engine::sinks::backlog::BacklogLimits;
 use titan_engine::sinks::print::Console;
 use titan_engine::sinks::record::TaskRecord;
-use titan_manager::{Manager, Report};
-use titan_proto::capture::Channel;
-use titan_random::Random;
+use titan_manager::{Manager, ManagerReport};
+use titan_proto::capture::CaptureChannel;
+use titan_random::SeededRng;
 use titan_store::spool::Spool;
 use titan_store::system::BoxFuture;
 use tokio::time::{Instant, sleep};
 
-use crate::world::World;
+use crate::world::SimWorld;
 
-/// Limits that the output of a few tasks exceeds, and limits that no batch reaches.
-const SMALL_BACKLOG: BacklogLimits = BacklogLimits { due_bytes: 500, held_bytes: 1_000 };
-const LARGE_BACKLOG: BacklogLimits = BacklogLimits { due_bytes: 1 << 30, held_bytes: 1 << 30 };
-const MAX_WAIT: Duration = Duration::from_millis(20);
+/// Limits that the output of a few tasks exceeds.
+const SMALL_BACKLOG: BacklogLimits = BacklogLimits { max_ready_bytes: 500, max_held_bytes: 1_000 };
+/// Limits that no simulated batch reaches.
+const LARGE_BACKLOG: BacklogLimits = BacklogLimits { max_ready_bytes: 1 << 30, max_held_bytes: 1 << 30 };
+const MAX_WRITABLE_WAIT: Duration = Duration::from_millis(20);
 
-pub(crate) struct Terminal {
-    world: Arc<World>,
+pub(crate) struct SimTerminal {
+    world: Arc<SimWorld>,
 }
 
-impl Terminal {
-    pub(crate) fn new(world: &Arc<World>) -> Self {
+impl SimTerminal {
+    pub(crate) fn new(world: &Arc<SimWorld>) -> Self {
         Self { world: Arc::clone(world) }
     }
 }
 
-impl Observer for Terminal {
-    fn note(&mut self, notification: &Notification) {
-        self.world.oracle.warned(match notification {
-            // Which host runs a task depends on timing.
-            Notification::Remark { remark, .. } => remark.clone(),
-            Notification::Lost { .. }
-            | Notification::Down { .. }
-            | Notification::NoMoreTasks { .. }
+impl BatchObserver for SimTerminal {
+    fn on_notification(&mut self, notification: &Notification) {
+        self.world.oracle.record_warning(match notification {
+            // Omit the host name, because which host runs a task depends on timing.
+            Notification::HostWarning { text, .. } => text.clone(),
+            Notification::SessionLost { .. }
+            | Notification::HostDown { .. }
+            | Notification::FeedFailed { .. }
             | Notification::Manager(
-                Report::Held { .. }
-                | Report::Lost { .. }
-                | Report::Unhealthy { .. }
-                | Report::Quarantined { .. }
-                | Report::HostLacks { .. },
+                ManagerReport::TasksHeld { .. }
+                | ManagerReport::WorkerLost { .. }
+                | ManagerReport::Unhealthy { .. }
+                | ManagerReport::Quarantined { .. }
+                | ManagerReport::HostExcluded { .. },
             ) => format!("{notification:?}"),
             _ => return,
         });
     }
 
-    fn wants_sessions(&self) -> bool {
+    fn traces_messages(&self) -> bool {
         false
     }
 
-    fn tick(&mut self, manager: &Manager) {
-        manager.check();
+    fn on_refresh(&mut self, manager: &Manager) {
+        manager.check_invariants();
     }
 }
 
-impl Reporter for Terminal {
-    fn console(&mut self) -> Option<(Box<dyn Console>, BacklogLimits)> {
-        let slow_reader = self.world.scenario.has_slow_reader.then(|| self.world.random());
-        let limits = if slow_reader.is_some() { SMALL_BACKLOG } else { LARGE_BACKLOG };
-        Some((Box::new(Stdout { world: Arc::clone(&self.world), slow_reader, full_until: Instant::now() }), limits))
+impl ResultReporter for SimTerminal {
+    fn take_console(&mut self) -> Option<(Box<dyn Console>, BacklogLimits)> {
+        let slow_reader_rng = self.world.scenario.has_slow_reader.then(|| self.world.fork_rng());
+        let limits = if slow_reader_rng.is_some() { SMALL_BACKLOG } else { LARGE_BACKLOG };
+        Some((
+            Box::new(SimStdout { world: Arc::clone(&self.world), slow_reader_rng, full_until: Instant::now() }),
+            limits,
+        ))
     }
 
-    fn ended(&mut self, task: &TaskRecord, spool: &Spool) -> io::Result<()> {
+    fn on_task_finished(&mut self, task: &TaskRecord, spool: &Spool) -> io::Result<()> {
         let mut output = Vec::new();
-        task.each_piece(spool, |_, piece| io::Write::write_all(&mut output, piece))?;
-        self.world.oracle.check_printed(&task.end, &task.asked.values, &output);
-        self.world.oracle.delivered(&task.end, &output);
+        task.for_each_output_chunk(spool, |_, chunk| io::Write::write_all(&mut output, chunk))?;
+        self.world.oracle.check_printed(&task.outcome, &task.invocation.values, &output);
+        self.world.oracle.record_delivery(&task.outcome, &output);
         Ok(())
     }
 }
 
-struct Stdout {
-    world: Arc<World>,
-    /// Decides where a slow reader pauses, and for how long.
-    slow_reader: Option<Random>,
+struct SimStdout {
+    world: Arc<SimWorld>,
+    /// Decides when a slow reader pauses, and for how long. `None` if the reader never pauses.
+    slow_reader_rng: Option<SeededRng>,
     full_until: Instant,
 }
 
-impl Console for Stdout {
-    fn write(&mut self, _: Channel, mut bytes: &[u8]) -> io::Result<usize> {
+impl Console for SimStdout {
+    fn write(&mut self, _: CaptureChannel, mut bytes: &[u8]) -> io::Result<usize> {
         if Instant::now() < self.full_until {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        if let Some(random) = &mut self.slow_reader
-            && random.chance(40)
+        if let Some(rng) = &mut self.slow_reader_rng
+            && rng.percent_chance(40)
         {
-            let max_pause_ms = random.pick(&[100, 1_000, 4_000]);
-            self.full_until = Instant::now() + random.millis(1, max_pause_ms);
-            bytes = &bytes[..random.between(1, bytes.len() as u64) as usize];
-            self.world.oracle.count("reader: paused");
+            let max_pause_ms = rng.pick(&[100, 1_000, 4_000]);
+            self.full_until = Instant::now() + rng.millis_between(1, max_pause_ms);
+            bytes = &bytes[..rng.between(1, bytes.len() as u64) as usize];
+            self.world.oracle.count_event("reader: paused");
         }
-        self.world.oracle.printed(bytes);
+        self.world.oracle.record_stdout(bytes);
         Ok(bytes.len())
     }
 
-    fn wait(&mut self, _: Channel) -> BoxFuture<'static, ()> {
-        Box::pin(sleep(MAX_WAIT.min(self.full_until - Instant::now())))
+    fn wait_writable(&mut self, _: CaptureChannel) -> BoxFuture<'static, ()> {
+        Box::pin(sleep(MAX_WRITABLE_WAIT.min(self.full_until - Instant::now())))
     }
 }

@@ -1,4 +1,4 @@
-//! Prints the `tracing` events of the simulation and the product with their virtual time and process.
+//! Prints the `tracing` events of the simulation and the production code, each with its virtual time and process.
 
 use std::cell::RefCell;
 use std::fmt::{self, Write as _};
@@ -12,32 +12,32 @@ use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 
 thread_local! {
-    /// Name of the process that is being polled. Unknown for tasks that the product spawns itself.
-    static PROCESS: RefCell<Option<Arc<str>>> = const { RefCell::new(None) };
+    /// Name of the process that is being polled. `None` in tasks that the production code spawns directly.
+    static CURRENT_PROCESS: RefCell<Option<Arc<str>>> = const { RefCell::new(None) };
 }
 
-/// Attributes the events of `body` to a process.
-pub(crate) fn in_process<T>(name: &Arc<str>, body: impl FnOnce() -> T) -> T {
-    let outer = PROCESS.replace(Some(Arc::clone(name)));
+/// Runs `body`, attributing its events to the process called `name`.
+pub(crate) fn with_process_name<T>(name: &Arc<str>, body: impl FnOnce() -> T) -> T {
+    let previous = CURRENT_PROCESS.replace(Some(Arc::clone(name)));
     let result = body();
-    PROCESS.set(outer);
+    CURRENT_PROCESS.set(previous);
     result
 }
 
 /// Writes one line per event to stdout.
-pub(crate) struct Printer {
-    start: Instant,
-    /// The temporary directory, whose name differs between runs of one seed.
+pub(crate) struct TracePrinter {
+    started_at: Instant,
+    /// The temporary directory. It is stripped from the output, because its name differs between runs of the same seed.
     root: String,
 }
 
-impl Printer {
+impl TracePrinter {
     pub(crate) fn new(root: &Path) -> Self {
-        Self { start: Instant::now(), root: root.display().to_string() }
+        Self { started_at: Instant::now(), root: root.display().to_string() }
     }
 }
 
-impl Subscriber for Printer {
+impl Subscriber for TracePrinter {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         metadata.is_event() && *metadata.level() <= Level::DEBUG && metadata.target().starts_with("titan")
     }
@@ -50,12 +50,12 @@ impl Subscriber for Printer {
                 name => write!(text, " {name}={value:?}"),
             };
         });
-        let source = event.metadata().target().split("::").next().unwrap_or_default().trim_start_matches("titan_");
-        let process = PROCESS.with_borrow(Clone::clone).unwrap_or_default();
-        let seconds = self.start.elapsed().as_secs_f64();
+        let crate_name = event.metadata().target().split("::").next().unwrap_or_default().trim_start_matches("titan_");
+        let process = CURRENT_PROCESS.with_borrow(Clone::clone).unwrap_or_default();
+        let seconds = self.started_at.elapsed().as_secs_f64();
         let text = text.replace(&self.root, "");
-        // The reader may be `head`.
-        let _ = writeln!(io::stdout(), "{seconds:8.3} {process:<18.18} {source:<7}{text}");
+        // Ignore a broken pipe, so that the trace can be piped into `head`.
+        let _ = writeln!(io::stdout(), "{seconds:8.3} {process:<18.18} {crate_name:<7}{text}");
     }
 
     fn new_span(&self, _: &Attributes<'_>) -> Id {

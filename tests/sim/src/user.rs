@@ -1,4 +1,5 @@
-//! The user's commands. Each is a process on the local machine that calls the engine and the client as the CLI does.
+//! The simulated user. Each command is a process on the local machine that calls the engine and the client as the CLI
+//! does.
 
 use std::fs::File;
 use std::io;
@@ -7,121 +8,127 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use titan_config::Error;
-use titan_control::client::{Client, Delivery, Placement};
-use titan_engine::driver::{Disposition, Ended};
+use titan_control::client::{BatchClient, ReplicaPlacement, RequestDelivery};
+use titan_engine::driver::{BatchDisposition, RunReport};
 use titan_engine::outcome;
-use titan_engine::run::{Options, Ready};
-use titan_engine::tasks::inputs::Inputs;
-use titan_manager::journal::Past;
+use titan_engine::run::{EngineOptions, PreparedBatch};
+use titan_engine::tasks::inputs::RequiredInputs;
+use titan_manager::journal::RecoveredState;
 use titan_platform::sync::lock;
 use titan_project::snapshot;
-use titan_project::snapshot::Snapshot;
-use titan_spec::batch::change::changes;
-use titan_spec::batch::{Batch, Values};
-use titan_store::detached::Detached;
-use titan_store::dir::{BatchDir, Opened};
-use titan_store::ended::{BatchState, EndMark};
-use titan_store::ending::{Ending, Endings};
-use titan_store::intake::Intake;
-use titan_store::request::Request;
-use titan_store::specification::{Heading, Specification, refuse};
-use titan_store::{Store, Stored, now_ms, values};
+use titan_project::snapshot::InputSnapshot;
+use titan_spec::batch::update::diff_services;
+use titan_spec::batch::{Batch, JobValues};
+use titan_store::detached::DetachRecord;
+use titan_store::dir::{BatchDir, OpenedBatch};
+use titan_store::end_marker::{BatchLifecycle, EndMarker};
+use titan_store::request::BatchRequest;
+use titan_store::saved_pipe::SavedPipe;
+use titan_store::shutdown::{ShutdownReason, ShutdownReceiver};
+use titan_store::specification::{BatchHeader, BatchSpecification, reject_legacy};
+use titan_store::{BatchStore, StoredBatch, now_ms, values};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tracing::info;
 
 use crate::oracle::Oracle;
-use crate::outcome::Rule;
-use crate::platform::transport;
-use crate::process::Process;
+use crate::outcome::OracleRule;
+use crate::process::SimProcess;
 use crate::project::SOURCE_FILE;
-use crate::scenario::{Command, MachineId};
-use crate::terminal::Terminal;
-use crate::world::{Role, World};
+use crate::scenario::{MachineId, UserCommand};
+use crate::terminal::SimTerminal;
+use crate::transport::new_transport;
+use crate::world::{ProcessRole, SimWorld};
 use crate::{controls, workload};
 
-pub(crate) struct User {
-    world: Arc<World>,
-    /// Cached, because it is polled.
-    batch: Mutex<Option<Stored>>,
-    foreground: Mutex<Option<Foreground>>,
-    /// True if the user was told that some hosts still have the batch.
-    is_clean_advised: AtomicBool,
+pub(crate) struct SimUser {
+    world: Arc<SimWorld>,
+    /// The batch, cached because the simulation polls it.
+    cached_batch: Mutex<Option<StoredBatch>>,
+    foreground: Mutex<Option<ForegroundProcess>>,
+    /// True if releasing the batch failed on some hosts, in which case the CLI suggests `titan clean`.
+    needs_clean: AtomicBool,
 }
 
-/// The process that delivers results.
-struct Foreground {
-    signals: mpsc::UnboundedSender<Ending>,
-    interrupted: Option<Instant>,
+/// The foreground process, which delivers results and receives Ctrl-C.
+struct ForegroundProcess {
+    signals: mpsc::UnboundedSender<ShutdownReason>,
+    interrupted_at: Option<Instant>,
 }
 
-impl User {
-    pub(crate) fn new(world: Arc<World>) -> Arc<Self> {
+impl SimUser {
+    pub(crate) fn new(world: Arc<SimWorld>) -> Arc<Self> {
         Arc::new(Self {
             world,
-            batch: Mutex::default(),
+            cached_batch: Mutex::default(),
             foreground: Mutex::default(),
-            is_clean_advised: AtomicBool::new(false),
+            needs_clean: AtomicBool::new(false),
         })
     }
 
-    /// Starts a command, unless the local machine is off or the same request is still in progress.
-    pub(crate) fn start(self: &Arc<Self>, command: Command) -> Option<Arc<Process>> {
-        let is_request = matches!(command, Command::Cancel | Command::Update | Command::Control(_));
+    /// Starts a command. Returns `None` if the local machine is off or an identical request is still in progress.
+    pub(crate) fn start(self: &Arc<Self>, command: UserCommand) -> Option<Arc<SimProcess>> {
+        let is_request = matches!(command, UserCommand::Cancel | UserCommand::Update | UserCommand::Control(_));
         if !self.world.is_up(MachineId::LOCAL) || (is_request && self.is_running(|other| other == command)) {
             return None;
         }
+        // Derive a short name, such as `Pause` or `CancelTask`, from the innermost variant. Tests match these names.
         let name =
             format!("{command:?}").replace("Control(", "").replace("Hold(Cancel", "CancelTask").replace("Hold(", "");
         let name = name.split([' ', '(', ')']).next().unwrap_or_default().to_owned();
-        let process = self.world.new_process(MachineId::LOCAL, &name, Role::User(command));
+        let process = self.world.new_process(MachineId::LOCAL, &name, ProcessRole::User(command));
         let user = Arc::clone(self);
         let store = self.store().with_system(Arc::clone(&process) as _);
         process.start(async move {
             info!("started");
             let result = user.execute(command, &store).await;
             info!(?result, "exited");
-            user.world.oracle.count(format!("{name}: {}", result.unwrap_or("failed")));
+            user.world.oracle.count_event(format!("{name}: {}", result.unwrap_or("failed")));
         });
         Some(process)
     }
 
     /// Presses Ctrl-C.
     pub(crate) fn interrupt(&self) {
-        if let Some(foreground) = lock(&self.foreground).as_mut().filter(|it| it.interrupted.is_none()) {
+        if let Some(foreground) = lock(&self.foreground).as_mut().filter(|process| process.interrupted_at.is_none()) {
             info!("Ctrl-C");
-            foreground.interrupted = Some(Instant::now());
-            let _ = foreground.signals.send(Ending::Interrupt);
+            foreground.interrupted_at = Some(Instant::now());
+            let _ = foreground.signals.send(ShutdownReason::Interrupt);
         }
     }
 
-    /// Submits, resumes or attaches to the batch if no process is working on it.
-    pub(crate) fn keep_going(self: &Arc<Self>) {
+    /// Submits, resumes or attaches to the batch, unless a process is already running, detaching or downloading it.
+    pub(crate) fn ensure_foreground(self: &Arc<Self>) {
         if !self.is_running(|command| {
-            !matches!(command, Command::Status | Command::Cancel | Command::Update | Command::Control(_))
+            !matches!(
+                command,
+                UserCommand::Status | UserCommand::Cancel | UserCommand::Update | UserCommand::Control(_)
+            )
         }) {
             self.start(match self.batch() {
-                None => Command::Run,
-                Some(batch) if Detached::of(&batch.path).is_some() => Command::Attach,
-                Some(_) => Command::Resume,
+                None => UserCommand::Run,
+                Some(batch) if DetachRecord::read(&batch.path).is_some() => UserCommand::Attach,
+                Some(_) => UserCommand::Resume,
             });
         }
     }
 
     pub(crate) fn is_detached(&self) -> bool {
-        self.batch().is_some_and(|batch| Detached::of(&batch.path).is_some())
+        self.batch().is_some_and(|batch| DetachRecord::read(&batch.path).is_some())
     }
 
     pub(crate) fn is_finished(&self) -> bool {
-        self.batch().is_some_and(|batch| is_concluded(&batch) && Detached::of(&batch.path).is_none())
+        self.batch().is_some_and(|batch| is_fully_delivered(&batch) && DetachRecord::read(&batch.path).is_none())
     }
 
     pub(crate) fn is_cancelled(&self) -> bool {
-        self.batch().and_then(|batch| EndMark::read(&batch.path)).is_some_and(|end| end.state == BatchState::Cancelled)
+        self.batch()
+            .and_then(|batch| EndMarker::read(&batch.path))
+            .is_some_and(|marker| marker.state == BatchLifecycle::Cancelled)
     }
 
-    pub(crate) fn is_clean_advised(&self) -> bool {
-        self.is_clean_advised.load(Ordering::Relaxed)
+    pub(crate) fn needs_clean(&self) -> bool {
+        self.needs_clean.load(Ordering::Relaxed)
     }
 
     /// Runs `titan clean`, which removes the batch from hosts that were unreachable earlier.
@@ -131,273 +138,314 @@ impl User {
         }
     }
 
-    fn is_running(&self, is_wanted: impl Fn(Command) -> bool) -> bool {
-        !self.world.processes(MachineId::LOCAL, |role| matches!(role, Role::User(it) if is_wanted(*it))).is_empty()
+    fn is_running(&self, predicate: impl Fn(UserCommand) -> bool) -> bool {
+        !self
+            .world
+            .processes(MachineId::LOCAL, |role| matches!(role, ProcessRole::User(command) if predicate(*command)))
+            .is_empty()
     }
 
-    fn store(&self) -> Store {
-        Store::at(&self.world.disk(MachineId::LOCAL).root().join("batches"))
+    fn store(&self) -> BatchStore {
+        BatchStore::new(&self.world.disk(MachineId::LOCAL).root().join("batches"))
     }
 
-    fn batch(&self) -> Option<Stored> {
-        let mut batch = lock(&self.batch);
+    fn batch(&self) -> Option<StoredBatch> {
+        let mut batch = lock(&self.cached_batch);
         if !batch.as_ref().is_some_and(|batch| batch.path.exists()) {
             *batch = self.store().list().pop();
         }
         batch.clone()
     }
 
-    fn client(&self, batch: &Stored) -> Client {
-        Client::new(batch).with_transport(transport(&self.world, MachineId::LOCAL))
+    fn client(&self, batch: &StoredBatch) -> BatchClient {
+        BatchClient::new(batch).with_transport(new_transport(&self.world, MachineId::LOCAL))
     }
 
-    fn options(&self) -> Options {
-        Options { transport: transport(&self.world, MachineId::LOCAL), ..Options::default() }
+    fn engine_options(&self) -> EngineOptions {
+        EngineOptions { transport: new_transport(&self.world, MachineId::LOCAL), ..EngineOptions::default() }
     }
 
-    /// Returns a word for the result.
-    async fn execute(&self, command: Command, store: &Store) -> Result<&'static str, Error> {
-        let started = Instant::now();
+    /// Executes a command, and returns a label for the coverage counts.
+    async fn execute(&self, command: UserCommand, store: &BatchStore) -> Result<&'static str, Error> {
+        let started_at = Instant::now();
         let result = match (command, self.batch()) {
-            (Command::Run, _) => self.submit(store, None).await,
-            (Command::RunDetached { managers }, _) => self.submit(store, Some(Placement::Count(managers))).await,
+            (UserCommand::Run, _) => self.submit(store, None).await,
+            (UserCommand::RunDetached { managers }, _) => {
+                self.submit(store, Some(ReplicaPlacement::Count(managers))).await
+            }
             (_, None) => Ok("no batch"),
-            (Command::Detach { managers }, Some(batch)) => self.detach(store, &batch, managers).await,
-            (Command::Attach, Some(batch)) => self.attach(store, &batch).await,
-            (Command::Resume, Some(batch)) => self.resume(store, &batch).await,
-            (Command::Status, Some(batch)) => self.status(&batch).await,
-            (Command::Cancel, Some(batch)) => self.cancel(&batch).await,
-            (Command::Update, Some(batch)) => self.update(&batch).await,
-            (Command::Control(control), Some(batch)) => {
+            (UserCommand::Detach { managers }, Some(batch)) => self.detach(store, &batch, managers).await,
+            (UserCommand::Attach, Some(batch)) => self.attach(store, &batch).await,
+            (UserCommand::Resume, Some(batch)) => self.resume(store, &batch).await,
+            (UserCommand::Status, Some(batch)) => self.status(&batch).await,
+            (UserCommand::Cancel, Some(batch)) => self.cancel(&batch).await,
+            (UserCommand::Update, Some(batch)) => self.update(&batch).await,
+            (UserCommand::Control(control), Some(batch)) => {
                 controls::send(&self.world, &self.client(&batch), control).await
             }
         };
-        // The other commands are refused when they race with another process, or with the end of the batch.
-        let must_succeed = matches!(command, Command::Run | Command::Status | Command::Cancel);
-        if let Some(error) = result.as_ref().err().filter(|_| must_succeed && self.world.oracle.is_calm_since(started))
+        // The other commands may be rejected when they race with another process or with batch completion.
+        let must_succeed = matches!(command, UserCommand::Run | UserCommand::Status | UserCommand::Cancel);
+        if let Some(error) =
+            result.as_ref().err().filter(|_| must_succeed && self.world.oracle.is_stable_since(started_at))
         {
-            self.world.oracle.fail(Rule::Command, format!("{command:?} failed although nothing else did: {error}"));
+            self.world
+                .oracle
+                .fail(OracleRule::Command, format!("{command:?} failed although nothing else did: {error}"));
         }
         result
     }
 
-    async fn submit(&self, store: &Store, placement: Option<Placement>) -> Result<&'static str, Error> {
-        let batch = workload::batch(&self.world.scenario, self.world.project.path())?;
-        let heading = Heading { name: batch.name.clone(), began_ms: now_ms(), ..Heading::default() };
-        let specification = Specification { heading, secret: self.world.random().draw(), batch };
+    async fn submit(&self, store: &BatchStore, placement: Option<ReplicaPlacement>) -> Result<&'static str, Error> {
+        let batch = workload::build_batch(&self.world.scenario, self.world.project.path())?;
+        let header = BatchHeader { name: batch.name.clone(), started_at_ms: now_ms(), ..BatchHeader::default() };
+        let specification = BatchSpecification { header, secret: self.world.fork_rng().next_u64(), batch };
         let directory = store.create(&specification, specification.batch.cluster.state)?;
         open_pipe(&specification.batch, &directory)?;
-        if Snapshot::is_needed(&specification.batch) {
+        if InputSnapshot::is_needed(&specification.batch) {
             snapshot::take(&specification.batch, directory.path(), &mut |_, _| ())?;
         }
-        let ready = Ready::new(&specification.batch, &directory, Past::default(), self.options())?;
-        let Some(placement) = placement else { return self.run(ready, &directory).await };
-        let client = self.client(&store.named(directory.id().as_str())?);
-        let mut guard = self.guard(Stake::Handover);
-        let handover = client.prepare_start(&refuse, ready, &placement, &mut report).await?;
-        handover.commit(&mut report).await?;
-        guard.has_exited = true;
+        let prepared =
+            PreparedBatch::new(&specification.batch, &directory, RecoveredState::default(), self.engine_options())?;
+        let Some(placement) = placement else { return self.run_foreground(prepared, &directory).await };
+        let client = self.client(&store.resolve(directory.id().as_str())?);
+        let mut guard = self.exit_guard(ProcessDuty::HandOver);
+        let handover = client.prepare_detached_start(&reject_legacy, prepared, &placement, &mut log_progress).await?;
+        handover.commit(&mut log_progress).await?;
+        guard.exited_cleanly = true;
         Ok("ok")
     }
 
-    async fn resume(&self, store: &Store, batch: &Stored) -> Result<&'static str, Error> {
-        if is_concluded(batch) {
+    async fn resume(&self, store: &BatchStore, batch: &StoredBatch) -> Result<&'static str, Error> {
+        if is_fully_delivered(batch) {
             return Ok("already finished");
         }
-        let Opened { directory, specification, past } = store.open(batch, &refuse)?;
+        let OpenedBatch { directory, specification, recovered } = store.open(batch, &reject_legacy)?;
         open_pipe(&specification.batch, &directory)?;
-        // The agents have been without a manager.
-        self.world.oracle.disturbed(Duration::ZERO);
-        self.run(Ready::new(&specification.batch, &directory, past, self.options())?, &directory).await
+        // The agents had no manager until now, which counts as a disruption.
+        self.world.oracle.record_disruption(Duration::ZERO);
+        self.run_foreground(
+            PreparedBatch::new(&specification.batch, &directory, recovered, self.engine_options())?,
+            &directory,
+        )
+        .await
     }
 
-    async fn run(&self, ready: Ready<'_>, directory: &BatchDir) -> Result<&'static str, Error> {
-        let mut endings = self.take_foreground();
-        let mut guard = self.guard(Stake::Tasks);
-        let ended = ready.run(&mut self.terminal(), Box::new(self.terminal()), &mut endings).await?;
-        let result = conclude(&self.world.oracle, directory, &ended)?;
-        guard.has_exited = ended.write_error.is_none();
-        if result == "stopped" && ended.ending.is_none() && !guard.has_disk_failed() {
-            self.world.oracle.fail(Rule::Command, format!("the batch stopped without a reason: {ended:?}"));
+    async fn run_foreground(&self, prepared: PreparedBatch<'_>, directory: &BatchDir) -> Result<&'static str, Error> {
+        let mut shutdown_receiver = self.enter_foreground();
+        let mut guard = self.exit_guard(ProcessDuty::RunTasks);
+        let run_report = prepared.run(&mut self.terminal(), Box::new(self.terminal()), &mut shutdown_receiver).await?;
+        let label = record_exit(&self.world.oracle, directory, &run_report)?;
+        guard.exited_cleanly = run_report.write_error.is_none();
+        if label == "stopped" && run_report.shutdown_reason.is_none() && !guard.has_disk_failed() {
+            self.world.oracle.fail(OracleRule::Command, format!("the batch stopped without a reason: {run_report:?}"));
         }
-        Ok(result)
+        Ok(label)
     }
 
-    async fn detach(&self, store: &Store, batch: &Stored, managers: usize) -> Result<&'static str, Error> {
-        self.world.oracle.detach_requested();
+    async fn detach(&self, store: &BatchStore, batch: &StoredBatch, managers: usize) -> Result<&'static str, Error> {
+        self.world.oracle.record_detach_request();
         let client = self.client(batch);
-        let mut guard = self.guard(Stake::Handover);
-        let result = match client.prepare_detach(store, &refuse, &Placement::Count(managers), &mut report).await {
-            Ok(handover) => handover.commit(&mut report).await,
+        let mut guard = self.exit_guard(ProcessDuty::HandOver);
+        let result = match client
+            .prepare_detach(store, &reject_legacy, &ReplicaPlacement::Count(managers), &mut log_progress)
+            .await
+        {
+            Ok(handover) => handover.commit(&mut log_progress).await,
             Err(error) => Err(error),
         };
-        guard.has_exited = true;
-        // A race with another command or with the end of the batch is the only excuse, short of a fault.
-        let is_race =
-            |error: &Error| ["already", "finished", "stopping", "exited"].iter().any(|it| error.problem.contains(it));
-        if let Some(error) = result.as_ref().err().filter(|error| !is_race(error) && self.world.oracle.is_undisturbed())
+        guard.exited_cleanly = true;
+        // Without a fault, a detach may fail only if it races with another command or with batch completion.
+        let is_race = |error: &Error| {
+            ["already", "finished", "stopping", "exited"].iter().any(|keyword| error.problem.contains(keyword))
+        };
+        if let Some(error) =
+            result.as_ref().err().filter(|error| !is_race(error) && self.world.oracle.was_never_disrupted())
         {
-            self.world.oracle.fail(Rule::Detach, format!("detach failed although nothing else did: {error}"));
+            self.world.oracle.fail(OracleRule::Detach, format!("detach failed although nothing else did: {error}"));
         }
         result.map(|_| "ok")
     }
 
-    async fn attach(&self, store: &Store, batch: &Stored) -> Result<&'static str, Error> {
-        let (client, Some(detached)) = (self.client(batch), Detached::of(&batch.path)) else {
+    async fn attach(&self, store: &BatchStore, batch: &StoredBatch) -> Result<&'static str, Error> {
+        let (client, Some(detach_record)) = (self.client(batch), DetachRecord::read(&batch.path)) else {
             return Ok("not detached");
         };
-        let Opened { directory, specification, past } = store.open_shared(batch, &refuse)?;
-        if EndMark::read(&batch.path).is_none() {
-            let mut endings = self.take_foreground();
-            let mut guard = self.guard(Stake::Results);
-            let ready = Ready::for_download(&specification.batch, &directory, past)?;
-            let mut ended = client
-                .download(&detached, ready, &mut self.terminal(), Box::new(self.terminal()), &mut endings)
+        let OpenedBatch { directory, specification, recovered } = store.open_for_transfer(batch, &reject_legacy)?;
+        if EndMarker::read(&batch.path).is_none() {
+            let mut shutdown_receiver = self.enter_foreground();
+            let mut guard = self.exit_guard(ProcessDuty::DeliverResults);
+            let prepared = PreparedBatch::for_download(&specification.batch, &directory, recovered)?;
+            let mut run_report = client
+                .download(
+                    &detach_record,
+                    prepared,
+                    &mut self.terminal(),
+                    Box::new(self.terminal()),
+                    &mut shutdown_receiver,
+                )
                 .await?;
-            if ended.disposition == Disposition::Lost {
-                self.world.oracle.fail(Rule::LostTask, "the hosts have lost the batch");
+            if run_report.disposition == BatchDisposition::Lost {
+                self.world.oracle.fail(OracleRule::LostTask, "the hosts have lost the batch");
             }
-            if ended.ending.is_some() {
-                ended.disposition = Disposition::Detached;
+            if run_report.shutdown_reason.is_some() {
+                run_report.disposition = BatchDisposition::Detached;
             }
-            let result = conclude(&self.world.oracle, &directory, &ended)?;
-            guard.has_exited = ended.write_error.is_none();
-            if result != "ok" {
-                return Ok(result);
+            let label = record_exit(&self.world.oracle, &directory, &run_report)?;
+            guard.exited_cleanly = run_report.write_error.is_none();
+            if label != "ok" {
+                return Ok(label);
             }
         }
-        if !client.release(&detached).await.is_empty() {
-            self.is_clean_advised.store(true, Ordering::Relaxed);
+        if !client.release(&detach_record).await.is_empty() {
+            self.needs_clean.store(true, Ordering::Relaxed);
         }
         Ok("ok")
     }
 
-    async fn status(&self, batch: &Stored) -> Result<&'static str, Error> {
-        self.world.oracle.status_reported(self.client(batch).status().await?.live.completed);
+    async fn status(&self, batch: &StoredBatch) -> Result<&'static str, Error> {
+        self.world.oracle.check_status(self.client(batch).status().await?.progress.completed);
         Ok("ok")
     }
 
-    async fn cancel(&self, batch: &Stored) -> Result<&'static str, Error> {
-        self.world.oracle.cancel_requested();
-        self.request(batch, &Request::Cancel, Oracle::cancel_acknowledged).await
+    async fn cancel(&self, batch: &StoredBatch) -> Result<&'static str, Error> {
+        self.world.oracle.record_cancel_request();
+        self.request(batch, &BatchRequest::Cancel, Oracle::record_cancel_ack).await
     }
 
-    async fn update(&self, batch: &Stored) -> Result<&'static str, Error> {
+    async fn update(&self, batch: &StoredBatch) -> Result<&'static str, Error> {
         let scenario = &self.world.scenario;
-        let version = self.world.oracle.update_requested();
-        let changes =
-            changes(&workload::jobs(scenario, 0), &workload::jobs(scenario, version)).map_err(Error::usage)?;
-        self.request(batch, &Request::UpdateServices(changes), |oracle| oracle.update_acknowledged(version)).await
+        let version = self.world.oracle.record_update_request();
+        let changes = diff_services(
+            &workload::build_jobs(scenario, workload::INITIAL_VERSION),
+            &workload::build_jobs(scenario, version),
+        )
+        .map_err(Error::usage)?;
+        self.request(batch, &BatchRequest::UpdateServices(changes), |oracle| oracle.record_update_ack(version)).await
     }
 
     async fn request(
         &self,
-        batch: &Stored,
-        request: &Request,
+        batch: &StoredBatch,
+        request: &BatchRequest,
         on_commit: impl FnOnce(&Oracle),
     ) -> Result<&'static str, Error> {
-        if self.client(batch).request(request, &Inputs::default()).await? == Delivery::NoManager {
+        if self.client(batch).request(request, &RequiredInputs::default()).await? == RequestDelivery::NoManager {
             return Ok("no manager");
         }
         on_commit(&self.world.oracle);
         Ok("ok")
     }
 
-    fn take_foreground(&self) -> Endings {
-        let (signals, endings) = Endings::channel();
-        *lock(&self.foreground) = Some(Foreground { signals, interrupted: None });
-        endings
+    fn enter_foreground(&self) -> ShutdownReceiver {
+        let (signals, shutdown_receiver) = ShutdownReceiver::channel();
+        *lock(&self.foreground) = Some(ForegroundProcess { signals, interrupted_at: None });
+        shutdown_receiver
     }
 
-    fn terminal(&self) -> Terminal {
-        Terminal::new(&self.world)
+    fn terminal(&self) -> SimTerminal {
+        SimTerminal::new(&self.world)
     }
 
-    fn guard(&self, stake: Stake) -> ExitGuard<'_> {
-        let failed_writes = self.world.disk(MachineId::LOCAL).failed_writes();
-        let batch = self.batch().map(|batch| batch.path).unwrap_or_default();
-        ExitGuard { user: self, stake, started: Instant::now(), failed_writes, batch, has_exited: false }
+    fn exit_guard(&self, duty: ProcessDuty) -> ExitGuard<'_> {
+        let initial_failed_writes = self.world.disk(MachineId::LOCAL).failed_writes();
+        let batch_path = self.batch().map(|batch| batch.path).unwrap_or_default();
+        ExitGuard {
+            user: self,
+            duty,
+            started_at: Instant::now(),
+            initial_failed_writes,
+            batch_path,
+            exited_cleanly: false,
+        }
     }
 }
 
-fn is_concluded(batch: &Stored) -> bool {
-    EndMark::read(&batch.path).is_some() && !batch.has_unprinted_results()
+fn is_fully_delivered(batch: &StoredBatch) -> bool {
+    EndMarker::read(&batch.path).is_some() && !batch.has_unprinted_results()
 }
 
-fn report(message: &str) {
+fn log_progress(message: &str) {
     info!("{message}");
 }
 
-/// Gives a `--pipe` batch its input. The pipe is read to its end first, because only a real thread can wait for one.
+/// Provides the input of a `--pipe` batch. The pipe is drained up front, because blocking on it would need a real
+/// thread.
 fn open_pipe(batch: &Batch, directory: &BatchDir) -> io::Result<()> {
-    let Values::Lists(lists) = &batch.jobs[0].values else { return Ok(()) };
-    let Some(name) = lists.pipe() else { return Ok(()) };
-    if Intake::is_kept(directory.path()) {
+    let JobValues::Lists(lists) = &batch.jobs[0].values else { return Ok(()) };
+    let Some(name) = lists.pipe_name() else { return Ok(()) };
+    if SavedPipe::exists(directory.path()) {
         return directory.reopen_pipe(lists, None);
     }
-    let intake = Intake::begin(name, values::framing(lists), File::open(batch.root.join(SOURCE_FILE))?);
-    io::copy(&mut intake.reader(), &mut io::sink())?;
-    directory.take_in(intake)
+    let saved_pipe = SavedPipe::new(name, values::pipe_framing(lists), File::open(batch.root.join(SOURCE_FILE))?);
+    io::copy(&mut saved_pipe.reader(), &mut io::sink())?;
+    directory.attach_pipe(saved_pipe)
 }
 
-/// Records the end of a run or a download.
-fn conclude(oracle: &Oracle, directory: &BatchDir, ended: &Ended) -> io::Result<&'static str> {
-    let Some(conclusion) = outcome::conclusion(ended, false) else {
-        return Ok(if ended.disposition == Disposition::Detached { "left running" } else { "stopped" });
+/// Records how a run or a download exited, and returns a label for the coverage counts.
+fn record_exit(oracle: &Oracle, directory: &BatchDir, run_report: &RunReport) -> io::Result<&'static str> {
+    let never_started = false;
+    let Some(exit_record) = outcome::exit_record(run_report, never_started) else {
+        return Ok(if run_report.disposition == BatchDisposition::Detached { "left running" } else { "stopped" });
     };
-    directory.conclude(conclusion)?;
-    oracle.concluded(conclusion.verdict, conclusion.exit_code);
-    Ok(if conclusion.is_final { "ok" } else { "stopped" })
+    directory.record_exit(exit_record)?;
+    oracle.record_batch_exit(exit_record.completion, exit_record.exit_code);
+    Ok(if exit_record.is_final { "ok" } else { "stopped" })
 }
 
-/// What a process is responsible for.
+/// The responsibility of a user process, which determines the effects of killing it.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Stake {
-    /// It runs the manager and delivers results.
-    Tasks,
-    /// It only delivers results.
-    Results,
-    Handover,
+enum ProcessDuty {
+    /// Runs the manager and delivers results.
+    RunTasks,
+    /// Only delivers results.
+    DeliverResults,
+    /// Hands the batch over to the host daemons.
+    HandOver,
 }
 
-/// Tells the oracle what the end of a process excuses, also if it is killed.
+/// Notifies the oracle when a user process exits or is killed, so that the oracle tolerates the reruns and duplicate
+/// deliveries that this can cause.
 struct ExitGuard<'a> {
-    user: &'a User,
-    stake: Stake,
-    started: Instant,
-    failed_writes: u32,
-    batch: std::path::PathBuf,
-    has_exited: bool,
+    user: &'a SimUser,
+    duty: ProcessDuty,
+    started_at: Instant,
+    initial_failed_writes: u32,
+    batch_path: std::path::PathBuf,
+    exited_cleanly: bool,
 }
 
 impl ExitGuard<'_> {
     fn has_disk_failed(&self) -> bool {
-        self.user.world.disk(MachineId::LOCAL).failed_writes() > self.failed_writes
+        self.user.world.disk(MachineId::LOCAL).failed_writes() > self.initial_failed_writes
     }
 }
 
 impl Drop for ExitGuard<'_> {
     fn drop(&mut self) {
-        let World { oracle, .. } = &*self.user.world;
-        if self.stake == Stake::Handover {
-            // After its commit, a killed client may leave daemons that wait to be started.
-            let batch = self.user.world.disk(MachineId::LOCAL).current_path(&self.batch);
-            if !self.has_exited && Detached::of(&batch).is_some() {
-                oracle.disturbed(Duration::ZERO);
+        let SimWorld { oracle, .. } = &*self.user.world;
+        if self.duty == ProcessDuty::HandOver {
+            // A client that is killed after committing the handover may leave daemons waiting to be started.
+            let batch_path = self.user.world.disk(MachineId::LOCAL).current_path(&self.batch_path);
+            if !self.exited_cleanly && DetachRecord::read(&batch_path).is_some() {
+                oracle.record_disruption(Duration::ZERO);
             }
             return;
         }
-        let interrupted = lock(&self.user.foreground).take().and_then(|foreground| foreground.interrupted);
-        if !self.has_exited {
+        let interrupted_at = lock(&self.user.foreground).take().and_then(|foreground| foreground.interrupted_at);
+        if !self.exited_cleanly {
             oracle.allow_redelivery();
         }
-        if self.stake == Stake::Tasks {
-            // A result that cannot be stored stops the batch, but the process exits only after its other tasks.
-            let refused = self.user.world.disk(MachineId::LOCAL).first_refusal_since(self.started);
-            let interrupted = interrupted.into_iter().chain(refused).min();
-            interrupted.or(self.has_disk_failed().then(Instant::now)).inspect(|since| oracle.interrupted(*since));
-            if !self.has_exited {
-                oracle.disturbed(Duration::ZERO);
+        if self.duty == ProcessDuty::RunTasks {
+            // A result that cannot be stored stops the batch, but the process exits only after its other tasks have
+            // stopped. The interruption therefore dates from the first failed write.
+            let write_failed_at = self.user.world.disk(MachineId::LOCAL).first_write_failure_since(self.started_at);
+            let interrupted_at = interrupted_at.into_iter().chain(write_failed_at).min();
+            interrupted_at
+                .or(self.has_disk_failed().then(Instant::now))
+                .inspect(|since| oracle.record_interruption(*since));
+            if !self.exited_cleanly {
+                oracle.record_disruption(Duration::ZERO);
             }
         }
     }

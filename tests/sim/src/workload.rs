@@ -1,4 +1,4 @@
-//! Turns a scenario into the batch that the user submits. Each command is `task VERSION VALUE`.
+//! Converts a scenario into the batch that the user submits. Each command has the form `task VERSION VALUE`.
 
 use std::path::Path;
 use std::time::Duration;
@@ -6,85 +6,88 @@ use std::{fs, io};
 
 use titan_config::cluster::slots::Slots;
 use titan_config::cluster::{Cluster, Host, Reach, Scheduler};
-use titan_config::pattern::{Hole, Part as ValuePart, Pattern, Which};
-use titan_config::values::combine::{Filter, Reading};
-use titan_config::values::lines::End;
-use titan_config::values::records::Records;
-use titan_config::values::split::{HeaderRule, Splitting};
-use titan_manager::{Dependency, Rerun};
+use titan_config::templates::{PathPart, Placeholder, Template, ValueSelector};
+use titan_config::values::combine::{RowFilter, ValueReadOptions};
+use titan_config::values::lines::ValueDelimiter;
+use titan_config::values::records::RecordFormat;
+use titan_config::values::split::{HeaderRule, SplitRules};
+use titan_manager::{JobDependency, RerunPolicy};
 use titan_proto::id::JobId;
-use titan_proto::message::Part;
-use titan_spec::batch::printing::{Order, Tag, TaskOutput};
-use titan_spec::batch::service::Check;
+use titan_proto::message::TaskPayload;
+use titan_spec::batch::output::{LineTag, OutputOrder, TaskOutputMode};
+use titan_spec::batch::service::ProbeSpec;
 use titan_spec::batch::{
-    Array, Batch, InputSpec, Job, Lists, Printing, ProjectSync, Rules, Run, Service, Set, Source, SourceKind, Stdin,
-    Values,
+    AxisValues, Batch, BatchSettings, InputSpec, Job, JobValues, ListSource, ListSourceKind, OutputSettings,
+    ProjectSync, RunSpec, ServiceSettings, StdinSpec, TaskArray, ValueLists,
 };
 use titan_spec::paths::FileVersion;
 
-use crate::project::{INPUT_PREFIX, LINES_PER_CHUNK, SOURCE_FILE, output_prefix, value_of, values};
-use crate::scenario::{JobKind, JobPlan, MachineId, Scenario, ValueSource};
+use crate::project::{INPUT_PREFIX, LINES_PER_CHUNK, SOURCE_FILE, initial_values, output_prefix, task_value};
+use crate::scenario::{JobKind, JobPlan, MachineId, SimScenario, ValueSource};
 
+/// The `VERSION` argument before any service update.
+pub(crate) const INITIAL_VERSION: u32 = 0;
 const STOP_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Returns the version and the value of a command.
-pub(crate) fn parse_command(part: &Part) -> (u32, String) {
-    let Part::Command(command) = part else { panic!("a command arrived without its arguments") };
-    let argument = |index: usize| String::from_utf8_lossy(&command.words[index].text).into_owned();
+/// Returns the `VERSION` and `VALUE` arguments of a command.
+pub(crate) fn parse_command(payload: &TaskPayload) -> (u32, String) {
+    let TaskPayload::Command(command) = payload else { panic!("a command arrived without its arguments") };
+    let argument = |index: usize| String::from_utf8_lossy(&command.args[index].text).into_owned();
     (argument(1).parse().expect("the first argument is a version"), argument(2))
 }
 
 /// Creates the batch for the project in `directory`.
-pub(crate) fn batch(scenario: &Scenario, directory: &Path) -> io::Result<Batch> {
-    let mut jobs = jobs(scenario, 0);
+pub(crate) fn build_batch(scenario: &SimScenario, directory: &Path) -> io::Result<Batch> {
+    let mut jobs = build_jobs(scenario, INITIAL_VERSION);
     jobs[0].stdin = match scenario.jobs[0].source {
         ValueSource::FileChunks => {
-            let version = FileVersion::of(&fs::metadata(directory.join(SOURCE_FILE))?);
-            Stdin::FileChunk { path: SOURCE_FILE.into(), version }
+            let version = FileVersion::from_metadata(&fs::metadata(directory.join(SOURCE_FILE))?);
+            StdinSpec::FileChunk { path: SOURCE_FILE.into(), version }
         }
-        ValueSource::PipeChunks => Stdin::PipeChunk,
-        ValueSource::Array | ValueSource::Arguments | ValueSource::File => Stdin::Nothing,
+        ValueSource::PipeChunks => StdinSpec::PipeChunk,
+        ValueSource::Array | ValueSource::Arguments | ValueSource::File => StdinSpec::Null,
     };
     Ok(Batch {
         name: "simulated".to_owned(),
-        folder: directory.to_owned(),
+        working_dir: directory.to_owned(),
         root: directory.to_owned(),
-        cluster: cluster(scenario),
-        rules: Rules {
+        cluster: build_cluster(scenario),
+        settings: BatchSettings {
             kill_after: STOP_TIMEOUT,
             halt: scenario.halt,
             start_delay: scenario.start_delay,
-            ..Rules::default()
+            ..BatchSettings::default()
         },
         jobs,
-        printing: Printing {
-            tasks: TaskOutput::grouped(
-                if scenario.keeps_order { Order::Input } else { Order::Completion },
-                if scenario.tags { Tag::Values } else { Tag::None },
+        output: OutputSettings {
+            mode: TaskOutputMode::grouped(
+                if scenario.keeps_order { OutputOrder::Input } else { OutputOrder::Completion },
+                if scenario.tags_output { LineTag::Values } else { LineTag::None },
             ),
-            ..Printing::default()
+            ..OutputSettings::default()
         },
         ..Batch::default()
     })
 }
 
-pub(crate) fn host(scenario: &Scenario, machine: MachineId) -> Host {
+pub(crate) fn build_host(scenario: &SimScenario, machine: MachineId) -> Host {
     let reach = match machine {
         MachineId::LOCAL => Reach::Local,
-        // The leader restarts daemons only on ssh hosts. The simulation's transport ignores the destination.
+        // Use ssh, because the leader restarts daemons only on ssh hosts. The simulated transport ignores the
+        // destination.
         _ => Reach::Ssh { destination: String::new(), user: None, port: None },
     };
     Host { slots: Slots::Exactly(scenario.slots[machine.0]), ..Host::new(machine.name(), reach) }
 }
 
-fn cluster(scenario: &Scenario) -> Cluster {
+fn build_cluster(scenario: &SimScenario) -> Cluster {
     let scheduler = Scheduler {
         tick: Duration::from_millis(500),
         heartbeat: Duration::from_secs(1),
         unhealthy_after: scenario.unhealthy_after,
         speculates: scenario.speculates,
         lease: scenario.lease,
-        // Every fault is repaired, so neither limit may end a task or the batch.
+        // Every fault is eventually repaired, so these two limits are set too high to fail a task or the batch.
         wait_for_hosts: Some(Duration::from_secs(600)),
         crash_limit: 100,
         quarantine: Duration::from_secs(2),
@@ -92,89 +95,106 @@ fn cluster(scenario: &Scenario) -> Cluster {
     };
     scheduler.check().expect("the simulated settings are consistent");
     let machines =
-        scenario.machines().filter(|machine| scenario.slots[machine.0] > 0 && scenario.spare != Some(*machine));
-    let hosts = machines.map(|machine| host(scenario, machine)).collect();
+        scenario.machines().filter(|machine| scenario.slots[machine.0] > 0 && scenario.spare_host != Some(*machine));
+    let hosts = machines.map(|machine| build_host(scenario, machine)).collect();
     let mut cluster = Cluster { hosts, scheduler, ..Cluster::default() };
     cluster.ssh.start_timeout = Duration::from_secs(4);
     cluster
 }
 
-pub(crate) fn jobs(scenario: &Scenario, version: u32) -> Vec<Job> {
-    let mut value = Pattern::default();
-    value.push_hole(Hole::Values { which: Which::All, part: ValuePart::Whole, width: 0 });
-    let command = vec![Pattern::from(&b"task"[..]), Pattern::from(version.to_string().as_bytes()), value];
-    let job = |(index, plan): (usize, &JobPlan)| Job {
+pub(crate) fn build_jobs(scenario: &SimScenario, version: u32) -> Vec<Job> {
+    let mut value_template = Template::default();
+    value_template.push_placeholder(Placeholder::Values {
+        selector: ValueSelector::All,
+        part: PathPart::Full,
+        width: 0,
+    });
+    let command = vec![Template::from(&b"task"[..]), Template::from(version.to_string().as_bytes()), value_template];
+    let build_job = |(index, plan): (usize, &JobPlan)| Job {
         name: format!("job{index}"),
-        run: Run::Command(command.clone()),
+        run: RunSpec::Command(command.clone()),
         values: match plan.source {
-            ValueSource::Array => Values::Array(Array { axes: vec![Set::List(values(plan))], ..Array::default() }),
-            ValueSource::Arguments => list(SourceKind::Values(values(plan)), None),
-            ValueSource::File => list(SourceKind::File(SOURCE_FILE.into()), None),
-            ValueSource::FileChunks => list(SourceKind::File(SOURCE_FILE.into()), Some(splitting())),
-            ValueSource::PipeChunks => list(SourceKind::Pipe { name: "stdin".to_owned() }, Some(splitting())),
+            ValueSource::Array => JobValues::Array(TaskArray {
+                axes: vec![AxisValues::List(initial_values(plan))],
+                ..TaskArray::default()
+            }),
+            ValueSource::Arguments => list_values(ListSourceKind::Values(initial_values(plan)), None),
+            ValueSource::File => list_values(ListSourceKind::File(SOURCE_FILE.into()), None),
+            ValueSource::FileChunks => list_values(ListSourceKind::File(SOURCE_FILE.into()), Some(chunk_split_rules())),
+            ValueSource::PipeChunks => {
+                list_values(ListSourceKind::Pipe { name: "stdin".to_owned() }, Some(chunk_split_rules()))
+            }
         },
-        inputs: inputs(plan),
-        outputs: Vec::from_iter(plan.files.declares_output.then(|| numbered(&output_prefix(index)))),
-        sync: plan.files.syncs.then(ProjectSync::default),
+        inputs: input_specs(plan),
+        outputs: Vec::from_iter(plan.files.declares_output.then(|| numbered_path(&output_prefix(index)))),
+        sync: plan.files.syncs_project.then(ProjectSync::default),
         retry_wait: plan.retry_wait,
         retries: Some(plan.retries),
-        rerun: (plan.kind == JobKind::Idempotent && !plan.files.declares_output).then_some(Rerun::Anytime),
-        after: plan
-            .after
+        rerun: (plan.kind == JobKind::Idempotent && !plan.files.declares_output).then_some(RerunPolicy::Anytime),
+        dependencies: plan
+            .dependency
             .iter()
-            .map(|job| Dependency { job: JobId(*job as u32), each: false, any_end: false })
+            .map(|job| JobDependency { job: JobId(*job as u32), is_per_task: false, allows_failure: false })
             .collect(),
-        service: (plan.kind == JobKind::Service).then(|| service(plan)),
+        service: (plan.kind == JobKind::Service).then(|| service_settings(plan)),
         ..Job::default()
     };
-    scenario.jobs.iter().enumerate().map(job).collect()
+    scenario.jobs.iter().enumerate().map(build_job).collect()
 }
 
 /// Returns the values of the tasks that the user adds.
-pub(crate) fn added_values(JobPlan { tasks, added, .. }: &JobPlan) -> Vec<Vec<Vec<u8>>> {
-    (tasks.len() - added..tasks.len()).map(|index| vec![value_of(index as u32).into_bytes()]).collect()
+pub(crate) fn added_values(JobPlan { tasks, added_task_count, .. }: &JobPlan) -> Vec<Vec<Vec<u8>>> {
+    (tasks.len() - added_task_count..tasks.len()).map(|index| vec![task_value(index as u32).into_bytes()]).collect()
 }
 
-fn inputs(JobPlan { files, .. }: &JobPlan) -> Vec<InputSpec> {
-    let own = files.has_input.then(|| InputSpec::Path(numbered(INPUT_PREFIX)));
-    own.into_iter().chain(files.reads_job.map(|job| InputSpec::OfJob(JobId(job as u32)))).collect()
+fn input_specs(JobPlan { files, .. }: &JobPlan) -> Vec<InputSpec> {
+    let task_input = files.has_input.then(|| InputSpec::Path(numbered_path(INPUT_PREFIX)));
+    task_input.into_iter().chain(files.input_job.map(|job| InputSpec::JobOutputs(JobId(job as u32)))).collect()
 }
 
-/// Returns `PREFIX{#}`.
-fn numbered(prefix: &str) -> Pattern {
-    let mut pattern = Pattern::from(prefix.as_bytes());
-    pattern.push_hole(Hole::Number);
+/// Returns the template `PREFIX{#}`, where `{#}` is the task number.
+fn numbered_path(prefix: &str) -> Template {
+    let mut pattern = Template::from(prefix.as_bytes());
+    pattern.push_placeholder(Placeholder::TaskNumber);
     pattern
 }
 
-fn splitting() -> Splitting {
-    let records = Records::Delimited { end: b"\n".to_vec(), start: Vec::new() };
-    Splitting { records, header: HeaderRule::Lines(0), min_bytes: 0, multiple: LINES_PER_CHUNK }
+fn chunk_split_rules() -> SplitRules {
+    let records = RecordFormat::Delimited { end: b"\n".to_vec(), start: Vec::new() };
+    SplitRules { records, header: HeaderRule::Lines(0), min_bytes: 0, record_multiple: LINES_PER_CHUNK }
 }
 
-fn list(kind: SourceKind, splitting: Option<Splitting>) -> Values {
-    let sources = vec![Source { kind, is_linked: false }];
-    let reading = Reading {
-        end: End::Line,
+fn list_values(kind: ListSourceKind, split_rules: Option<SplitRules>) -> JobValues {
+    let sources = vec![ListSource { kind, is_linked: false }];
+    let read_options = ValueReadOptions {
+        delimiter: ValueDelimiter::AnyLineEnding,
         skips_empty: false,
         columns: None,
         has_header: false,
-        at_once: 1,
+        rows_per_task: 1,
         links_all: false,
-        filter: Filter::default(),
+        filter: RowFilter::default(),
     };
-    Values::Lists(Lists { sources, reading, shuffle: None, earlier: None, splitting, packing: None, names: Vec::new() })
+    JobValues::Lists(ValueLists {
+        sources,
+        read_options,
+        shuffle_seed: None,
+        legacy_options: None,
+        split_rules,
+        packing: None,
+        column_names: Vec::new(),
+    })
 }
 
-fn service(plan: &JobPlan) -> Service {
-    Service {
+fn service_settings(plan: &JobPlan) -> ServiceSettings {
+    ServiceSettings {
         ports: Vec::new(),
-        enough: plan.shutdown.map_or(1, |_| plan.tasks.len() as u32),
-        ready: Check::Started,
-        ready_within: Duration::from_secs(60),
-        alive: None,
+        min_ready: plan.shutdown_delay.map_or(1, |_| plan.tasks.len() as u32),
+        readiness_probe: ProbeSpec::Started,
+        ready_timeout: Duration::from_secs(60),
+        liveness: None,
         stop_signal: libc::SIGTERM,
-        stop_within: STOP_TIMEOUT + plan.shutdown.unwrap_or_default(),
+        stop_timeout: STOP_TIMEOUT + plan.shutdown_delay.unwrap_or_default(),
         is_stateful: false,
     }
 }

@@ -5,78 +5,79 @@ use std::sync::{Arc, Mutex};
 use std::{fs, io};
 
 use titan_platform::sync::lock;
-use titan_random::Random;
+use titan_random::SeededRng;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::agent::Agent;
-use crate::disk::Disk;
-use crate::network::{Network, Socket};
+use crate::agent::SimAgent;
+use crate::disk::SimDisk;
+use crate::network::{SimNetwork, SimSocket};
 use crate::oracle::Oracle;
-use crate::platform::DaemonSockets;
-use crate::process::{Boot, Process};
-use crate::project::Project;
-use crate::scenario::{Command, MachineId, Scenario};
+use crate::process::{BootInfo, SimProcess};
+use crate::project::SimProject;
+use crate::scenario::{MachineId, SimScenario, UserCommand};
+use crate::transport::DaemonSockets;
 
-/// Number of connections that may wait for a process to accept them.
-pub(crate) const BACKLOG: usize = 64;
+/// Maximum number of connections that can wait for a process to accept them.
+pub(crate) const LISTEN_BACKLOG: usize = 64;
 
-pub(crate) struct World {
-    pub(crate) scenario: Arc<Scenario>,
+pub(crate) struct SimWorld {
+    pub(crate) scenario: Arc<SimScenario>,
     pub(crate) oracle: Arc<Oracle>,
-    pub(crate) project: Arc<Project>,
-    pub(crate) network: Network,
-    machines: Vec<Mutex<Machine>>,
-    random: Mutex<Random>,
+    pub(crate) project: Arc<SimProject>,
+    pub(crate) network: SimNetwork,
+    machines: Vec<Mutex<SimMachine>>,
+    rng: Mutex<SeededRng>,
 }
 
-struct Machine {
-    boot: Boot,
-    /// Number of faults that currently keep the machine switched off.
-    outages: u32,
-    processes: Vec<(Role, Arc<Process>)>,
+struct SimMachine {
+    boot: BootInfo,
+    /// Number of active faults that keep the machine powered off.
+    active_outages: u32,
+    processes: Vec<(ProcessRole, Arc<SimProcess>)>,
 }
 
-/// What a process is.
-pub(crate) enum Role {
-    User(Command),
-    Agent { name: String, listener: mpsc::Sender<Socket> },
+/// The program that a simulated process runs.
+pub(crate) enum ProcessRole {
+    User(UserCommand),
+    Agent { name: String, listener: mpsc::Sender<SimSocket> },
     Daemon(Arc<DaemonSockets>),
 }
 
-impl Role {
+impl ProcessRole {
     pub(crate) fn is_user(&self) -> bool {
         matches!(self, Self::User(_))
     }
 }
 
-impl World {
-    pub(crate) fn new(scenario: Scenario, directory: &Path) -> io::Result<Arc<Self>> {
-        let mut random = Random::new(scenario.seed.rotate_left(32));
+impl SimWorld {
+    pub(crate) fn new(scenario: SimScenario, directory: &Path) -> io::Result<Arc<Self>> {
+        let mut rng = SeededRng::new(scenario.seed.rotate_left(32));
         let scenario = Arc::new(scenario);
-        let machine = |id: MachineId| {
+        let create_machine = |id: MachineId| {
             let root = directory.join(id.name());
             fs::create_dir_all(&root)?;
-            let disk = Arc::new(Disk::new(root, random.fork()));
-            let boot = Boot { machine: id, id: format!("{:016x}", random.draw()), at: Instant::now(), disk };
-            Ok(Mutex::new(Machine { boot, outages: 0, processes: Vec::new() }))
+            let disk = Arc::new(SimDisk::new(root, rng.fork()));
+            let boot =
+                BootInfo { machine: id, id: format!("{:016x}", rng.next_u64()), started_at: Instant::now(), disk };
+            Ok(Mutex::new(SimMachine { boot, active_outages: 0, processes: Vec::new() }))
         };
-        let project = Arc::new(Project::create(&scenario, directory.join(MachineId::LOCAL.name()).join("project"))?);
+        let project = Arc::new(SimProject::create(&scenario, directory.join(MachineId::LOCAL.name()).join("project"))?);
         Ok(Arc::new(Self {
-            machines: scenario.machines().map(machine).collect::<io::Result<_>>()?,
-            network: Network::new(random.fork(), scenario.max_latency_ms),
+            machines: scenario.machines().map(create_machine).collect::<io::Result<_>>()?,
+            network: SimNetwork::new(rng.fork(), scenario.max_latency_ms),
             oracle: Arc::new(Oracle::new(Arc::clone(&scenario), Arc::clone(&project))),
             project,
-            random: Mutex::new(random),
+            rng: Mutex::new(rng),
             scenario,
         }))
     }
 
-    pub(crate) fn random(&self) -> Random {
-        lock(&self.random).fork()
+    pub(crate) fn fork_rng(&self) -> SeededRng {
+        lock(&self.rng).fork()
     }
 
-    pub(crate) fn disk(&self, machine: MachineId) -> Arc<Disk> {
+    pub(crate) fn disk(&self, machine: MachineId) -> Arc<SimDisk> {
         Arc::clone(&lock(&self.machines[machine.0]).boot.disk)
     }
 
@@ -85,69 +86,76 @@ impl World {
     }
 
     pub(crate) fn is_up(&self, machine: MachineId) -> bool {
-        lock(&self.machines[machine.0]).outages == 0
+        lock(&self.machines[machine.0]).active_outages == 0
     }
 
-    pub(crate) fn switch_off(&self, machine: MachineId) {
-        lock(&self.machines[machine.0]).outages += 1;
+    pub(crate) fn power_off(&self, machine: MachineId) {
+        lock(&self.machines[machine.0]).active_outages += 1;
     }
 
-    pub(crate) fn switch_on(&self, machine: MachineId) {
+    pub(crate) fn power_on(&self, machine: MachineId) {
         let mut machine = lock(&self.machines[machine.0]);
-        machine.outages -= 1;
-        machine.boot.id = format!("{:016x}", self.random().draw());
-        machine.boot.at = Instant::now();
+        machine.active_outages -= 1;
+        machine.boot.id = format!("{:016x}", self.fork_rng().next_u64());
+        machine.boot.started_at = Instant::now();
     }
 
-    /// Creates a process, which the caller starts.
-    pub(crate) fn new_process(&self, id: MachineId, name: &str, role: Role) -> Arc<Process> {
+    /// Creates a process without starting it.
+    pub(crate) fn new_process(&self, id: MachineId, name: &str, role: ProcessRole) -> Arc<SimProcess> {
         let mut machine = lock(&self.machines[id.0]);
-        assert_eq!(machine.outages, 0, "processes start only on machines that are up");
+        assert_eq!(machine.active_outages, 0, "processes start only on machines that are up");
         let name = format!("{id:?}/{name}");
         let oracle = Arc::clone(&self.oracle);
-        let process = Process::new(&name, machine.boot.clone(), oracle, self.scenario.delays, self.random());
+        let process = SimProcess::new(&name, machine.boot.clone(), oracle, self.scenario.delays, self.fork_rng());
         machine.processes.push((role, Arc::clone(&process)));
         process
     }
 
-    /// Returns the live processes of a machine that have one of these roles.
-    pub(crate) fn processes(&self, machine: MachineId, is_wanted: impl Fn(&Role) -> bool) -> Vec<Arc<Process>> {
+    /// Returns the live processes on `machine` whose role matches `predicate`.
+    pub(crate) fn processes(
+        &self,
+        machine: MachineId,
+        predicate: impl Fn(&ProcessRole) -> bool,
+    ) -> Vec<Arc<SimProcess>> {
         let processes = &mut lock(&self.machines[machine.0]).processes;
         processes.retain(|(_, process)| process.is_alive());
-        processes.iter().filter(|(role, _)| is_wanted(role)).map(|(_, process)| Arc::clone(process)).collect()
+        processes.iter().filter(|(role, _)| predicate(role)).map(|(_, process)| Arc::clone(process)).collect()
     }
 
     pub(crate) fn daemons(&self, machine: MachineId) -> Vec<Arc<DaemonSockets>> {
-        let sockets = |(role, process): &(Role, Arc<Process>)| match role {
-            Role::Daemon(sockets) if process.is_alive() => Some(Arc::clone(sockets)),
+        let live_sockets = |(role, process): &(ProcessRole, Arc<SimProcess>)| match role {
+            ProcessRole::Daemon(sockets) if process.is_alive() => Some(Arc::clone(sockets)),
             _ => None,
         };
-        lock(&self.machines[machine.0]).processes.iter().filter_map(sockets).collect()
+        lock(&self.machines[machine.0]).processes.iter().filter_map(live_sockets).collect()
     }
 
     pub(crate) fn find_daemon(&self, machine: MachineId, name: &str) -> Option<Arc<DaemonSockets>> {
         self.daemons(machine).into_iter().find(|daemon| daemon.name == name)
     }
 
-    /// Passes a connection to the agent of that name, and starts the agent if it is not running.
-    pub(crate) fn connect_agent(&self, machine: MachineId, name: &str, connection: Socket) {
-        let running = lock(&self.machines[machine.0]).processes.iter().find_map(|(role, process)| match role {
-            Role::Agent { name: own, listener } if own == name && process.is_alive() => Some(listener.clone()),
-            _ => None,
-        });
-        let listener = running.unwrap_or_else(|| {
-            let (listener, connections) = mpsc::channel(BACKLOG);
-            let role = Role::Agent { name: name.to_owned(), listener: listener.clone() };
+    /// Passes a connection to the agent called `name`, starting the agent if it is not running.
+    pub(crate) fn connect_agent(&self, machine: MachineId, name: &str, connection: SimSocket) {
+        let existing_listener =
+            lock(&self.machines[machine.0]).processes.iter().find_map(|(role, process)| match role {
+                ProcessRole::Agent { name: agent_name, listener } if agent_name == name && process.is_alive() => {
+                    Some(listener.clone())
+                }
+                _ => None,
+            });
+        let listener = existing_listener.unwrap_or_else(|| {
+            let (listener, connections) = mpsc::channel(LISTEN_BACKLOG);
+            let role = ProcessRole::Agent { name: name.to_owned(), listener: listener.clone() };
             let scenario = Arc::clone(&self.scenario);
             let oracle = Arc::clone(&self.oracle);
-            let random = self.random();
-            // The cache is meant to outlast the batch, so it is not on the disk that is checked for leftovers.
-            let cache = self.disk(machine).root().with_extension("cache").join("blobs");
-            let agent = async move { Agent::new(machine, scenario, oracle, random, cache).run(connections).await };
+            let rng = self.fork_rng();
+            // The cache outlives the batch by design, so it is stored outside the disk that is checked for leftovers.
+            let cache_dir = self.disk(machine).root().with_extension("cache").join("blobs");
+            let agent = async move { SimAgent::new(machine, scenario, oracle, rng, cache_dir).run(connections).await };
             self.new_process(machine, "agent", role).start(agent);
             listener
         });
-        // A full backlog closes the connection.
+        // If the backlog is full, the connection is dropped.
         let _ = listener.try_send(connection);
     }
 }

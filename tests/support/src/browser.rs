@@ -1,5 +1,6 @@
-//! A real browser that a test uses as a person does: it clicks, drags and types, and looks at the screen. The test speaks the DevTools
-//! protocol with Chromium, over a pipe: each message is JSON, and ends with a zero byte.
+//! Drives a headless Chromium: sends mouse and keyboard input, evaluates scripts and reads pixels.
+//!
+//! The test communicates with Chromium through the DevTools protocol over a pipe. Each message is NUL-terminated JSON.
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdin, Command, Stdio};
@@ -14,152 +15,165 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use titan_prerequisites::{can_unshare, has_programs};
 
-use crate::budget::Permit;
+use crate::budget::BudgetPermit;
 
-/// Starts Chromium, which finds the pipe at descriptors 3 and 4.
-const START: &str = "exec chromium --headless=new --no-sandbox --disable-gpu --disable-dev-shm-usage --no-first-run \
+/// Shell script that starts Chromium with the DevTools pipe on file descriptors 3 and 4.
+const LAUNCH_SCRIPT: &str = "exec chromium --headless=new --no-sandbox --disable-gpu --disable-dev-shm-usage --no-first-run \
     --remote-debugging-pipe --user-data-dir=\"$0\" about:blank 3<&0 4>&1 </dev/null >/dev/null 2>&1";
-/// Longest wait for an answer, and for what a page does: drawing takes its time on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout for a DevTools response or a condition on the page. Rendering is slow on a loaded machine.
+const BROWSER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Units of the concurrency budget for a test with a browser.
+/// Number of concurrency budget units that a browser test needs.
 const BUDGET_UNITS: usize = 6;
 
-/// Checks that Chromium can run in a network namespace, and waits for its share of the budget. None if the test is skipped.
-pub fn permit() -> Option<Permit> {
+/// Checks that Chromium can run in a network namespace, then acquires a share of the concurrency budget.
+///
+/// Returns `None` if the test is skipped.
+pub fn acquire_permit() -> Option<BudgetPermit> {
     let is_available =
         has_programs(&["chromium", "ip", "nsenter"]) && can_unshare(&["--net", "--map-root-user"], "ip link set lo up");
-    is_available.then(|| Permit::acquire(BUDGET_UNITS))
+    is_available.then(|| BudgetPermit::acquire(BUDGET_UNITS))
 }
 
-/// The size of a page, in pixels.
+/// The size of the browser's viewport.
 #[derive(Debug, Clone, Copy)]
 pub struct Viewport {
-    /// Number of columns.
+    /// Width in pixels.
     pub width: u32,
-    /// Number of rows.
+    /// Height in pixels.
     pub height: u32,
 }
 
-/// A browser with one page.
+/// A headless Chromium with a single page.
 #[derive(Debug)]
 pub struct Browser {
     child: Child,
     requests: ChildStdin,
-    answers: Receiver<Value>,
-    session: Option<String>,
-    asked: u64,
-    complaints: Vec<String>,
-    _profile: TempDir,
+    messages: Receiver<Value>,
+    session_id: Option<String>,
+    last_request_id: u64,
+    console_errors: Vec<String>,
+    _profile_dir: TempDir,
 }
 
 impl Browser {
-    /// Starts a browser with one page. `shell` is a command that runs `/bin/sh` where the browser is to be.
+    /// Launches a browser. `shell` must run `/bin/sh` in the environment and namespaces that the browser should use.
     #[track_caller]
-    pub fn start(shell: Command, viewport: Viewport) -> Self {
-        Self::try_start(shell, viewport).expect("Chromium starts")
+    pub fn launch(shell: Command, viewport: Viewport) -> Self {
+        Self::try_launch(shell, viewport).expect("failed to launch Chromium")
     }
 
-    fn try_start(mut shell: Command, Viewport { width, height }: Viewport) -> Result<Self, String> {
-        let profile = tempfile::tempdir().map_err(|error| error.to_string())?;
-        let command = shell.args(["-c", START]).arg(profile.path()).stdin(Stdio::piped()).stdout(Stdio::piped());
+    fn try_launch(mut shell: Command, Viewport { width, height }: Viewport) -> Result<Self, String> {
+        let profile_dir = tempfile::tempdir().map_err(|error| error.to_string())?;
+        let command =
+            shell.args(["-c", LAUNCH_SCRIPT]).arg(profile_dir.path()).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().map_err(|error| error.to_string())?;
-        let requests = child.stdin.take().expect("it was asked for");
-        let mut output = BufReader::new(child.stdout.take().expect("it was asked for"));
-        let (heard, answers) = mpsc::channel();
+        let requests = child.stdin.take().expect("stdin is piped");
+        let mut output = BufReader::new(child.stdout.take().expect("stdout is piped"));
+        let (sender, messages) = mpsc::channel();
         thread::spawn(move || {
-            let mut message = Vec::new();
-            while let Ok(1..) = output.read_until(0, &mut message) {
-                message.pop();
-                let said = serde_json::from_slice(&message).expect("the browser speaks JSON");
-                if heard.send(said).is_err() {
+            let mut buffer = Vec::new();
+            while let Ok(1..) = output.read_until(0, &mut buffer) {
+                buffer.pop();
+                let value = serde_json::from_slice(&buffer).expect("DevTools messages are JSON");
+                if sender.send(value).is_err() {
                     return;
                 }
-                message.clear();
+                buffer.clear();
             }
         });
-        let session = None;
-        let complaints = Vec::new();
-        let mut browser = Self { child, requests, answers, session, asked: 0, complaints, _profile: profile };
-        // The browser answers before its first page exists, so the test creates its own.
-        let target = browser.try_call("Target.createTarget", &json!({ "url": "about:blank" }))?["targetId"].take();
-        let attached = browser.try_call("Target.attachToTarget", &json!({ "targetId": target, "flatten": true }))?;
-        browser.session = attached["sessionId"].as_str().map(str::to_owned);
+        let session_id = None;
+        let console_errors = Vec::new();
+        let mut browser = Self {
+            child,
+            requests,
+            messages,
+            session_id,
+            last_request_id: 0,
+            console_errors,
+            _profile_dir: profile_dir,
+        };
+        // Chromium accepts requests before its initial page exists, so create a page explicitly.
+        let target_id = browser.try_call("Target.createTarget", &json!({ "url": "about:blank" }))?["targetId"].take();
+        let attach_result =
+            browser.try_call("Target.attachToTarget", &json!({ "targetId": target_id, "flatten": true }))?;
+        browser.session_id = attach_result["sessionId"].as_str().map(str::to_owned);
         for domain in ["Page", "Runtime", "Log"] {
             browser.call(&format!("{domain}.enable"), &json!({}));
         }
-        let screen = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
-        browser.call("Emulation.setDeviceMetricsOverride", &screen);
+        let device_metrics = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
+        browser.call("Emulation.setDeviceMetricsOverride", &device_metrics);
         Ok(browser)
     }
 
-    /// Opens an address.
+    /// Navigates to `url`.
     #[track_caller]
-    pub fn open(&mut self, address: &str) {
-        let opened = self.call("Page.navigate", &json!({ "url": address }));
-        assert_eq!(opened["errorText"], Value::Null, "{address}");
+    pub fn navigate(&mut self, url: &str) {
+        let response = self.call("Page.navigate", &json!({ "url": url }));
+        assert_eq!(response["errorText"], Value::Null, "{url}");
     }
 
-    /// Evaluates a script in the page, and returns its value.
+    /// Evaluates `script` in the page and returns its value.
     #[track_caller]
-    pub fn run(&mut self, script: &str) -> Value {
-        let asked = json!({ "expression": script, "awaitPromise": true, "returnByValue": true });
-        let answer = self.call("Runtime.evaluate", &asked);
-        assert_eq!(answer["exceptionDetails"], Value::Null, "{script}");
-        answer["result"]["value"].clone()
+    pub fn evaluate(&mut self, script: &str) -> Value {
+        let params = json!({ "expression": script, "awaitPromise": true, "returnByValue": true });
+        let response = self.call("Runtime.evaluate", &params);
+        assert_eq!(response["exceptionDetails"], Value::Null, "{script}");
+        response["result"]["value"].clone()
     }
 
-    /// Waits until a script has a true value.
+    /// Waits until `script` evaluates to `true`.
     #[track_caller]
-    pub fn wait_for(&mut self, script: &str) {
-        let holds = crate::testbed::holds_within(PATIENCE, || self.run(script) == Value::Bool(true));
-        if !holds {
-            let page = self.run("document.body?.innerText + ' ' + (document.getElementById('map')?.ariaBusy ?? '')");
+    pub fn wait_for_condition(&mut self, script: &str) {
+        let is_met = crate::testbed::poll_until(BROWSER_TIMEOUT, || self.evaluate(script) == Value::Bool(true));
+        if !is_met {
+            let page_text =
+                self.evaluate("document.body?.innerText + ' ' + (document.getElementById('map')?.ariaBusy ?? '')");
             panic!(
-                "waited {PATIENCE:?} in vain until {script}; the page says {page}, its console {:?}",
-                self.complaints
+                "timed out after {BROWSER_TIMEOUT:?} waiting for {script}; page: {page_text}, console: {:?}",
+                self.console_errors
             );
         }
     }
 
-    /// Clicks on the first element that a selector finds.
+    /// Clicks the center of the first element that matches `selector`.
     #[track_caller]
     pub fn click(&mut self, selector: &str) {
-        let place = format!(
+        let script = format!(
             "(() => {{ const box = document.querySelector({selector:?}).getBoundingClientRect(); \
              return [box.x + box.width / 2, box.y + box.height / 2]; }})()"
         );
-        let place = self.run(&place);
-        let at = [0, 1].map(|axis| place[axis].as_f64().expect("an element has a place"));
-        self.drag(at, at);
+        let center = self.evaluate(&script);
+        let position = [0, 1].map(|axis| center[axis].as_f64().expect("coordinates are numbers"));
+        self.drag(position, position);
     }
 
-    /// Presses the mouse's button at a place, and lets it go at another one.
+    /// Drags with the left mouse button from one position to another.
     #[track_caller]
     pub fn drag(&mut self, from: [f64; 2], to: [f64; 2]) {
-        self.mouse("mousePressed", from, json!({ "button": "left", "clickCount": 1 }));
+        self.dispatch_mouse_event("mousePressed", from, json!({ "button": "left", "clickCount": 1 }));
         if from != to {
-            self.mouse("mouseMoved", to, json!({ "button": "left", "buttons": 1 }));
+            self.dispatch_mouse_event("mouseMoved", to, json!({ "button": "left", "buttons": 1 }));
         }
-        self.mouse("mouseReleased", to, json!({ "button": "left", "clickCount": 1 }));
+        self.dispatch_mouse_event("mouseReleased", to, json!({ "button": "left", "clickCount": 1 }));
     }
 
-    /// Turns the mouse's wheel; below 0 is away from the hand.
+    /// Sends a mouse wheel event at `position`. A negative value scrolls up.
     #[track_caller]
-    pub fn scroll(&mut self, at: [f64; 2], pixels: f64) {
-        self.mouse("mouseWheel", at, json!({ "deltaX": 0, "deltaY": pixels }));
+    pub fn scroll(&mut self, position: [f64; 2], pixels: f64) {
+        self.dispatch_mouse_event("mouseWheel", position, json!({ "deltaX": 0, "deltaY": pixels }));
     }
 
-    fn mouse(&mut self, what: &str, [x, y]: [f64; 2], mut more: Value) {
-        more["type"] = what.into();
-        more["x"] = x.into();
-        more["y"] = y.into();
-        self.call("Input.dispatchMouseEvent", &more);
+    fn dispatch_mouse_event(&mut self, event_type: &str, [x, y]: [f64; 2], mut params: Value) {
+        params["type"] = event_type.into();
+        params["x"] = x.into();
+        params["y"] = y.into();
+        self.call("Input.dispatchMouseEvent", &params);
     }
 
-    /// Presses a key, by the name that pages know it by.
+    /// Presses and releases a key. `key` is a `KeyboardEvent.key` value, such as `Escape`.
     #[track_caller]
-    pub fn press(&mut self, key: &str) {
+    pub fn press_key(&mut self, key: &str) {
         let text = if key.chars().count() == 1 { key } else { "" };
         self.call("Input.dispatchKeyEvent", &json!({ "type": "keyDown", "key": key, "text": text }));
         self.call("Input.dispatchKeyEvent", &json!({ "type": "keyUp", "key": key }));
@@ -167,58 +181,58 @@ impl Browser {
 
     /// Returns the pixels of a canvas.
     #[track_caller]
-    pub fn canvas(&mut self, selector: &str) -> RgbImage {
-        let address = self.run(&format!("document.querySelector({selector:?}).toDataURL()"));
-        let (_, data) = address.as_str().and_then(|address| address.split_once(',')).expect("an address with data");
-        let file = STANDARD.decode(data).expect("the browser has encoded it");
-        image::load_from_memory(&file).expect("it is a picture").into_rgb8()
+    pub fn read_canvas(&mut self, selector: &str) -> RgbImage {
+        let data_url = self.evaluate(&format!("document.querySelector({selector:?}).toDataURL()"));
+        let (_, data) = data_url.as_str().and_then(|data_url| data_url.split_once(',')).expect("invalid data URL");
+        let png = STANDARD.decode(data).expect("invalid base64 in data URL");
+        image::load_from_memory(&png).expect("invalid image in data URL").into_rgb8()
     }
 
-    /// Returns the errors that were on the browser's console so far.
-    pub fn complaints(&mut self) -> &[String] {
-        // An answer comes after everything that was said before.
-        self.run("0");
-        &self.complaints
+    /// Returns the errors logged to the browser console so far.
+    pub fn console_errors(&mut self) -> &[String] {
+        // Messages arrive in order, so one round trip collects all earlier console events.
+        self.evaluate("0");
+        &self.console_errors
     }
 
     #[track_caller]
-    fn call(&mut self, method: &str, parameters: &Value) -> Value {
-        self.try_call(method, parameters).unwrap_or_else(|problem| panic!("{method}: {problem}"))
+    fn call(&mut self, method: &str, params: &Value) -> Value {
+        self.try_call(method, params).unwrap_or_else(|error| panic!("{method}: {error}"))
     }
 
-    fn try_call(&mut self, method: &str, parameters: &Value) -> Result<Value, String> {
-        self.asked += 1;
-        let mut request = json!({ "id": self.asked, "method": method, "params": parameters });
-        if let Some(session) = &self.session {
-            request["sessionId"] = session.as_str().into();
+    fn try_call(&mut self, method: &str, params: &Value) -> Result<Value, String> {
+        self.last_request_id += 1;
+        let mut request = json!({ "id": self.last_request_id, "method": method, "params": params });
+        if let Some(session_id) = &self.session_id {
+            request["sessionId"] = session_id.as_str().into();
         }
-        let sent = self.requests.write_all(format!("{request}\0").as_bytes());
-        sent.map_err(|error| format!("the browser has ended: {error}"))?;
+        let write_result = self.requests.write_all(format!("{request}\0").as_bytes());
+        write_result.map_err(|error| format!("the browser has exited: {error}"))?;
         loop {
-            let mut said = self.answers.recv_timeout(PATIENCE).map_err(|_| "the browser doesn't answer")?;
-            if said["id"] == self.asked {
-                return if said["error"].is_null() {
-                    Ok(said["result"].take())
+            let mut message = self.messages.recv_timeout(BROWSER_TIMEOUT).map_err(|_| "the browser did not respond")?;
+            if message["id"] == self.last_request_id {
+                return if message["error"].is_null() {
+                    Ok(message["result"].take())
                 } else {
-                    Err(said["error"].to_string())
+                    Err(message["error"].to_string())
                 };
             }
-            let is_complaint = match said["method"].as_str().unwrap_or_default() {
+            let is_error = match message["method"].as_str().unwrap_or_default() {
                 "Runtime.exceptionThrown" => true,
-                "Log.entryAdded" => said["params"]["entry"]["level"] == "error",
-                "Runtime.consoleAPICalled" => said["params"]["type"] == "error",
+                "Log.entryAdded" => message["params"]["entry"]["level"] == "error",
+                "Runtime.consoleAPICalled" => message["params"]["type"] == "error",
                 _ => false,
             };
-            self.complaints.extend(is_complaint.then(|| said["params"].to_string()));
+            self.console_errors.extend(is_error.then(|| message["params"].to_string()));
         }
     }
 }
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        // It ends its own processes when the pipe ends; killed at once, it might leave some.
+        // On a graceful shutdown, Chromium stops its own child processes. Killing it immediately could orphan them.
         let _ = self.requests.write_all(b"{\"id\":0,\"method\":\"Browser.close\"}\0");
-        crate::testbed::holds_within(PATIENCE, || matches!(self.child.try_wait(), Ok(Some(_)) | Err(_)));
+        crate::testbed::poll_until(BROWSER_TIMEOUT, || matches!(self.child.try_wait(), Ok(Some(_)) | Err(_)));
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

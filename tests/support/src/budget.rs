@@ -1,6 +1,6 @@
-//! The concurrency budget that all heavy tests share, so that they do not starve each other into timeouts.
+//! A concurrency budget that limits how many heavy tests run at once, so that CPU contention does not cause timeouts.
 //!
-//! A unit stands for one busy host. Units are file locks, so the budget also holds across test processes.
+//! One unit represents one busy host. Each unit is a file lock, so the budget is shared across test processes.
 
 use std::cell::RefCell;
 use std::fs::{self, File};
@@ -11,53 +11,54 @@ use std::time::Duration;
 use crate::program;
 use crate::testbed::wait_until;
 
-/// Units for each CPU core.
+/// Number of units per CPU core.
 const UNITS_PER_CORE: usize = 5;
-/// Maximum wait for running tests to release their units.
-const TIMEOUT: Duration = Duration::from_secs(3_600);
+/// Maximum time to wait for running tests to release their units.
+const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 thread_local! {
-    static HELD: RefCell<Weak<Vec<File>>> = const { RefCell::new(Weak::new()) };
+    static HELD_LOCKS: RefCell<Weak<Vec<File>>> = const { RefCell::new(Weak::new()) };
 }
 
 /// A share of the budget, released on drop.
 #[derive(Debug)]
-pub struct Permit {
+pub struct BudgetPermit {
     _locks: Arc<Vec<File>>,
 }
 
-impl Permit {
-    /// Waits for that many units, or for the whole budget if it is smaller.
+impl BudgetPermit {
+    /// Blocks until `units` units are available. A request that exceeds the budget acquires the entire budget.
     ///
-    /// A test that already holds a permit gets the same one again: waiting for more while holding some could deadlock.
+    /// If the test already holds a permit, the new permit shares its units. Waiting for more units while holding some
+    /// could deadlock.
     pub fn acquire(units: usize) -> Self {
-        let locks = HELD.with_borrow(Weak::upgrade).unwrap_or_else(|| Arc::new(lock_units(units)));
-        HELD.set(Arc::downgrade(&locks));
+        let locks = HELD_LOCKS.with_borrow(Weak::upgrade).unwrap_or_else(|| Arc::new(lock_units(units)));
+        HELD_LOCKS.set(Arc::downgrade(&locks));
         Self { _locks: locks }
     }
 
-    /// Waits until no other heavy test runs.
-    pub fn exclusive() -> Self {
+    /// Acquires the entire budget, so that no other heavy test runs concurrently.
+    pub fn acquire_exclusive() -> Self {
         Self::acquire(usize::MAX)
     }
 }
 
 fn lock_units(units: usize) -> Vec<File> {
-    // Any compilation must be over before a test starts its clocks.
-    program::titan();
-    let directory = program::profile_directory().join("test-budget");
-    fs::create_dir_all(&directory).expect("the target directory is writable");
-    let open = |name: &str| File::create(directory.join(name)).expect("the target directory is writable");
-    // One test collects units at a time, so a large request is neither starved nor deadlocked.
-    let queue = open("queue");
-    queue.lock().expect("the target directory supports locks");
-    let total = thread::available_parallelism().map_or(1, usize::from) * UNITS_PER_CORE;
-    let wanted = units.min(total);
+    // Build titan now, so that compilation does not count against the test's timeouts.
+    program::titan_path();
+    let dir = program::profile_dir().join("test-budget");
+    fs::create_dir_all(&dir).expect("the target directory is writable");
+    let open = |name: &str| File::create(dir.join(name)).expect("the target directory is writable");
+    // Only one test acquires units at a time, so large requests can neither starve nor deadlock.
+    let queue_lock = open("queue");
+    queue_lock.lock().expect("the target directory supports locks");
+    let total_units = thread::available_parallelism().map_or(1, usize::from) * UNITS_PER_CORE;
+    let required_units = units.min(total_units);
     let mut locks = Vec::new();
-    wait_until(TIMEOUT, "other tests release their units", || {
-        let free = (0..total).map(|unit| open(&unit.to_string())).filter(|file| file.try_lock().is_ok());
-        locks.extend(free.take(wanted - locks.len()));
-        locks.len() == wanted
+    wait_until(ACQUIRE_TIMEOUT, "other tests release their units", || {
+        let free_units = (0..total_units).map(|unit| open(&unit.to_string())).filter(|file| file.try_lock().is_ok());
+        locks.extend(free_units.take(required_units - locks.len()));
+        locks.len() == required_units
     });
     locks
 }

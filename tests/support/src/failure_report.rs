@@ -1,38 +1,42 @@
-//! What a failed test prints. Everything goes through `eprintln!`, which the test harness shows only on failure.
+//! Diagnostics for failed tests. All output uses `eprintln!`, which the test harness shows only if the test fails.
 
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 use std::thread;
 
-use crate::program::titan;
+use crate::program::titan_path;
 
-/// Maximum bytes that are shown of one stream.
-const MAX_SHOWN_BYTES: usize = 16 << 10;
+/// Maximum number of bytes to print from one stream.
+const MAX_TAIL_BYTES: usize = 16 << 10;
 
-/// Records the end of a stream under a title.
-pub(crate) fn record(title: &str, bytes: &[u8]) {
-    let tail = &bytes[bytes.len().saturating_sub(MAX_SHOWN_BYTES)..];
-    // Benchmarks run on the main thread, where nothing is captured.
+/// Prints the tail of a stream under `title`.
+pub(crate) fn print_output(title: &str, bytes: &[u8]) {
+    let tail = &bytes[bytes.len().saturating_sub(MAX_TAIL_BYTES)..];
+    // Benchmarks run on the main thread, whose output is not captured.
     let is_captured = thread::current().name() != Some("main");
     if !tail.is_empty() && (is_captured || thread::panicking()) {
         eprintln!("--- {title:.300}\n{}", String::from_utf8_lossy(tail).trim_end());
     }
 }
 
-/// Records the log of each batch in a directory. `command` makes a command in the test's environment.
-pub(crate) fn record_batch_logs(batches: &Path, command: impl Fn(&str) -> Command) {
-    for batch in fs::read_dir(batches).into_iter().flatten().flatten().filter(|entry| entry.path().is_dir()) {
-        // The log of a detached batch is on its hosts, which may be unreachable.
-        if let Ok(log) =
-            command("timeout").args(["-sKILL", "10"]).arg(titan()).arg("logs").arg(batch.file_name()).output()
+/// Prints the log of each batch in `batches_dir`. `create_command` must return a command in the test's environment.
+pub(crate) fn print_batch_logs(batches_dir: &Path, create_command: impl Fn(&str) -> Command) {
+    for batch in fs::read_dir(batches_dir).into_iter().flatten().flatten().filter(|entry| entry.path().is_dir()) {
+        // Use a timeout, because the log of a detached batch is on its hosts, which may be unreachable.
+        if let Ok(log) = create_command("timeout")
+            .args(["-sKILL", "10"])
+            .arg(titan_path())
+            .arg("logs")
+            .arg(batch.file_name())
+            .output()
         {
-            record(&format!("log of batch {}", batch.file_name().display()), &[log.stdout, log.stderr].concat());
+            print_output(&format!("log of batch {}", batch.file_name().display()), &[log.stdout, log.stderr].concat());
         }
     }
 }
 
-/// Records where a failed test's files are.
-pub(crate) fn record_kept(directory: &Path) {
-    eprintln!("--- test directory kept: {}", directory.display());
+/// Prints the path of a failed test's directory, which is preserved for debugging.
+pub(crate) fn print_preserved_dir(dir: &Path) {
+    eprintln!("--- test directory kept: {}", dir.display());
 }

@@ -1,7 +1,8 @@
-//! A real Kubernetes cluster with RBAC and one node, in namespaces of its own. `kubernetes.sh` sets it up.
+//! A real single-node Kubernetes cluster with RBAC, isolated in Linux namespaces. `kubernetes.sh` sets it up.
 //!
-//! The node `node-1` advertises 64 CPUs, 256 GiB and two `nvidia.com/gpu`. Pods are scheduled by their requests, but their limits are not
-//! enforced. The only controller is that of resource quotas, so there are no Jobs, no service accounts and no garbage collection.
+//! The node `node-1` advertises 64 CPUs, 256 GiB and two `nvidia.com/gpu`. Pods are scheduled by their requests, but
+//! their limits are not enforced. Only the resource quota controller runs, so there are no Jobs, no service accounts
+//! and no garbage collection.
 
 use std::io::Write;
 use std::ops::Deref;
@@ -11,21 +12,23 @@ use tempfile::NamedTempFile;
 
 use crate::sandbox::{self, Sandbox};
 
-/// The control plane is about as busy as this many hosts while it starts.
+/// During startup, the control plane uses about as much CPU as this many hosts.
 const BUDGET_UNITS: usize = 5;
 
-/// A running cluster. Its daemons and pods are killed when this is dropped.
+/// A running cluster. Its daemons and pods are killed on drop.
 ///
-/// In its commands, kubectl acts as the administrator unless the caller sets `KUBECONFIG`.
-pub struct Kubernetes {
+/// In commands that run in the cluster's sandbox, kubectl acts as the administrator unless the caller sets
+/// `KUBECONFIG`.
+pub struct KubernetesCluster {
     sandbox: Sandbox,
 }
 
-impl Kubernetes {
-    /// The only image on the node: BusyBox, and the libraries of a dynamically linked titan. Its default command sleeps.
+impl KubernetesCluster {
+    /// The only image on the node. It contains BusyBox and the shared libraries that titan needs, and its default
+    /// command sleeps.
     pub const IMAGE: &str = sandbox::IMAGE;
 
-    /// Starts a cluster, and waits until its node is ready. None if the test is skipped.
+    /// Starts a cluster and waits until its node is ready. Returns `None` if the test is skipped.
     pub fn start() -> Option<Self> {
         let sandbox = Sandbox::start(include_str!("kubernetes.sh"), "kubernetes/bin/kubelet", BUDGET_UNITS)?;
         Some(Self { sandbox })
@@ -33,8 +36,8 @@ impl Kubernetes {
 
     /// Runs kubectl as the administrator, asserts that it succeeds, and returns its stdout.
     #[track_caller]
-    pub fn kubectl(&self, arguments: &[&str]) -> String {
-        self.sandbox.output("kubectl", arguments)
+    pub fn kubectl(&self, args: &[&str]) -> String {
+        self.sandbox.run_client("kubectl", args)
     }
 
     /// Applies a YAML or JSON manifest as the administrator.
@@ -45,18 +48,19 @@ impl Kubernetes {
         self.kubectl(&["apply", "--filename", &file.path().to_string_lossy()]);
     }
 
-    /// [`Self::IMAGE`] in the format of `docker save`.
+    /// Returns the path of an archive of [`Self::IMAGE`] in `docker save` format.
     pub fn image_archive(&self) -> PathBuf {
         self.sandbox.path("box.tar")
     }
 
-    /// The kubeconfig of the user `alice`, who has no permissions until a test binds a role to her.
-    pub fn user_config(&self) -> PathBuf {
+    /// Returns the path of the kubeconfig for the user `alice`, who has no permissions until a test binds a role to
+    /// her.
+    pub fn user_kubeconfig(&self) -> PathBuf {
         self.sandbox.path("alice")
     }
 }
 
-impl Deref for Kubernetes {
+impl Deref for KubernetesCluster {
     type Target = Sandbox;
 
     fn deref(&self) -> &Sandbox {

@@ -1,26 +1,37 @@
-//! Support code for the whole-program tests and benchmarks. The tests are in the other directories of `tests`.
+//! The harness for the end-to-end tests and benchmarks in the `tests` directory.
 //!
-//! - [`program`]: builds and finds the executables under test. [`budget`]: limits how many heavy tests run at once.
-//! - [`test_env`]: runs titan on this machine, in an isolated environment.
-//! - [`testbed`]: hosts with sshd in network namespaces. [`scene`]: runs titan on them. [`fault_case`]: injects one fault into such a run.
-//! - [`slurm_cluster`], [`kubernetes_cluster`], [`podman`]: real schedulers and containers. [`sandbox`]: isolates the last two.
-//! - [`browser`], [`map_page`]: control Chromium and the page of `titan explore`.
-//! - [`project_fixtures`]: inputs for tests of projects. [`same_bytes`]: compares with a local run.
-//! - `failure_report`: what a failed test prints.
-//! - `bin`: the helper programs `older` and `wire`.
+//! Environments in which titan runs:
+//!
+//! - [`test_env`]: an isolated environment on the local machine.
+//! - [`testbed`]: SSH hosts in network namespaces.
+//! - [`test_cluster`]: runs titan on a testbed.
+//! - [`fault_case`]: injects a fault into a batch that runs on a test cluster.
+//! - [`slurm_cluster`], [`kubernetes_cluster`], [`podman`]: real schedulers and container engines.
+//! - [`sandbox`]: the namespaces that isolate Kubernetes and podman.
+//!
+//! Utilities:
+//!
+//! - [`program`]: builds and locates the executables under test.
+//! - [`budget`]: limits how many heavy tests run at once.
+//! - [`browser`], [`explore_page`]: drive Chromium and the web page of `titan explore`.
+//! - [`project_fixtures`]: input files for project tests.
+//! - [`local_comparison`]: compares remote results with a local run.
+//!
+//! The `bin` directory contains two helper programs: `older` simulates an older kernel, and `wire` delays or corrupts
+//! traffic.
 
 pub mod browser;
 pub mod budget;
+pub mod explore_page;
 mod failure_report;
 pub mod fault_case;
 pub mod kubernetes_cluster;
-pub mod map_page;
+pub mod local_comparison;
 pub mod podman;
 pub mod program;
 pub mod project_fixtures;
-pub mod same_bytes;
 pub mod sandbox;
-pub mod scene;
 pub mod slurm_cluster;
+pub mod test_cluster;
 pub mod test_env;
 pub mod testbed;

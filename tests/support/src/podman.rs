@@ -1,4 +1,5 @@
-//! A real podman with storage of its own, in namespaces of its own. `podman.sh` sets it up. Containers have no network and no cgroups.
+//! A real podman with private storage, isolated in Linux namespaces. `podman.sh` sets it up. Containers have no network
+//! and no cgroups.
 
 use std::fs;
 use std::ops::Deref;
@@ -6,48 +7,51 @@ use std::ops::Deref;
 use rustix::process::Signal;
 
 use crate::sandbox::{self, Sandbox};
-use crate::test_env::Running;
-use crate::test_env::running::send_signal;
+use crate::test_env::TestProcess;
+use crate::test_env::process::send_signal;
 
 const BUDGET_UNITS: usize = 2;
 
-/// Its containers, and all commands that were started in it, are killed when this is dropped.
+/// A podman instance. Its containers, and all commands started in its sandbox, are killed on drop.
 pub struct Podman {
     sandbox: Sandbox,
 }
 
 impl Podman {
-    /// The only image: BusyBox, and the libraries of a dynamically linked titan. Its default command sleeps.
+    /// The only available image. It contains BusyBox and the shared libraries that titan needs, and its default command
+    /// sleeps.
     pub const IMAGE: &str = sandbox::IMAGE;
 
-    /// Sets podman up, without any container. None if the test is skipped.
+    /// Sets up podman without starting a container. Returns `None` if the test is skipped.
     pub fn start() -> Option<Self> {
         let sandbox = Sandbox::start(include_str!("podman.sh"), "debian/usr/bin/podman", BUDGET_UNITS)?;
         Some(Self { sandbox })
     }
 
-    /// Signals the program of a [`Sandbox::command`]. It is a child of the spawned process, which forks to enter the pid namespace.
-    pub fn signal(running: &Running, signal: Signal) {
-        let children = fs::read_to_string(format!("/proc/{0}/task/{0}/children", running.pid()));
-        send_signal(children.expect("the command is running").trim().parse().expect("it has one child"), signal);
+    /// Sends a signal to a program that was started with [`Sandbox::command`].
+    ///
+    /// The spawned process forks to enter the PID namespace, so the program is its only child.
+    pub fn send_signal_to_program(process: &TestProcess, signal: Signal) {
+        let children = fs::read_to_string(format!("/proc/{0}/task/{0}/children", process.pid()));
+        send_signal(children.expect("the command is running").trim().parse().expect("invalid child PID"), signal);
     }
 
     /// Runs podman, asserts that it succeeds, and returns its stdout.
     #[track_caller]
-    pub fn podman(&self, arguments: &[&str]) -> String {
-        self.sandbox.output("podman", arguments)
+    pub fn run_podman(&self, args: &[&str]) -> String {
+        self.sandbox.run_client("podman", args)
     }
 
-    /// Starts a container whose process 1 is `sleep`, which reaps no orphans.
+    /// Starts a container whose PID 1 is `sleep`, which does not reap orphans.
     #[track_caller]
-    pub fn run_container(&self, name: &str) {
-        self.podman(&["run", "--detach", "--name", name, Self::IMAGE]);
+    pub fn start_container(&self, name: &str) {
+        self.run_podman(&["run", "--detach", "--name", name, Self::IMAGE]);
     }
 
-    /// The names of all containers, running or not, one per line.
+    /// Returns the names of all containers, including stopped ones, one per line.
     #[track_caller]
-    pub fn containers(&self) -> String {
-        self.podman(&["ps", "--all", "--format={{.Names}}"])
+    pub fn list_containers(&self) -> String {
+        self.run_podman(&["ps", "--all", "--format={{.Names}}"])
     }
 }
 

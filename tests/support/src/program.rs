@@ -1,4 +1,4 @@
-//! The real titan that tests run, and other programs that they write.
+//! Builds and locates the executables under test, and writes helper executables for tests.
 
 use std::io::Write as _;
 use std::os::unix::process::ExitStatusExt;
@@ -6,112 +6,121 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 use std::sync::{Arc, OnceLock};
 
-/// Variable that names a titan to test, instead of the one that is built from this tree.
-const VARIABLE: &str = "TITAN_BIN";
-/// File name of the separate agent.
-const AGENT: &str = "titan-agent";
+/// Environment variable with the path of a titan executable to test instead of building one.
+const TITAN_BIN_ENV_VAR: &str = "TITAN_BIN";
+/// File name of the standalone agent executable.
+const AGENT_FILE_NAME: &str = "titan-agent";
 
-/// Path of titan's executable, built if it isn't up to date.
-pub fn titan() -> &'static Path {
+/// Returns the path of the titan executable, building it first if necessary.
+pub fn titan_path() -> &'static Path {
     static PATH: OnceLock<PathBuf> = OnceLock::new();
     PATH.get_or_init(|| {
-        stop_passing_on_ignored_signals();
-        // Tests check permissions, and distributions differ in their umask.
+        prevent_inheriting_ignored_signals();
+        // Use a fixed umask, because tests check file permissions and the default differs between distributions.
         rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
-        match std::env::var_os(VARIABLE) {
-            // Tests run in other directories, so a relative path is taken from the workspace root.
+        match std::env::var_os(TITAN_BIN_ENV_VAR) {
+            // Tests change their working directory, so resolve a relative path against the workspace root.
             Some(path) => Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name(path),
             None => {
-                without_symbols(built(), AGENT);
-                without_symbols(built(), "titan")
+                stripped_copy(ensure_built(), AGENT_FILE_NAME);
+                stripped_copy(ensure_built(), "titan")
             }
         }
     })
 }
 
-/// Path of the executable that titan uploads to a host of its own architecture.
-pub fn agent() -> PathBuf {
-    let names = [AGENT.to_owned(), format!("{AGENT}-{}", titan_platform::machine::target())];
-    names.map(|name| titan().with_file_name(name)).into_iter().find(|path| path.is_file()).unwrap_or(titan().to_owned())
+/// Returns the path of the executable that titan uploads to hosts with the local architecture.
+pub fn agent_path() -> PathBuf {
+    let names = [AGENT_FILE_NAME.to_owned(), format!("{AGENT_FILE_NAME}-{}", titan_platform::machine::target())];
+    names
+        .map(|name| titan_path().with_file_name(name))
+        .into_iter()
+        .find(|path| path.is_file())
+        .unwrap_or(titan_path().to_owned())
 }
 
-/// Under `nohup` or `&` the tests start with signals ignored, and titan would inherit that. An empty handler has the same effect on
-/// this process, but `exec` resets it.
-fn stop_passing_on_ignored_signals() {
+/// Prevents child processes from inheriting ignored signals.
+///
+/// Under `nohup` or `&`, the tests start with some signals ignored, and titan would inherit that disposition. A no-op
+/// handler has the same effect on this process, but `exec` resets it to the default.
+fn prevent_inheriting_ignored_signals() {
     for signal in [libc::SIGHUP, libc::SIGINT, libc::SIGQUIT] {
-        // A shell cannot trap a signal that was ignored when it started.
+        // A shell cannot trap a signal that was ignored at startup, so the probe succeeds only if the signal is
+        // ignored.
         let probe = format!("trap 'exit 1' {signal}; kill -{signal} $$; exit 0");
-        if Command::new("/bin/sh").args(["-c", &probe]).status().expect("there is a shell").success() {
+        if Command::new("/bin/sh").args(["-c", &probe]).status().expect("failed to run sh").success() {
             signal_hook::flag::register(signal, Arc::default()).expect("these signals can be handled");
         }
     }
 }
 
-/// Returns a copy of a program in this directory that is half as large: tests send it to many hosts. Without binutils, it returns the
-/// program itself.
-fn without_symbols(directory: &Path, name: &str) -> PathBuf {
-    let program = directory.join(name);
-    let copies = directory.join("without-symbols");
-    let new = copies.join(format!("{name}.{}", std::process::id()));
-    let copy = copies.join(name);
-    std::fs::create_dir_all(&copies).expect("the target directory is writable");
-    match Command::new("strip").arg("-o").arg(&new).arg(&program).status() {
+/// Creates a copy of the executable `dir/name` without symbols, and returns its path. Stripping halves the size, which
+/// matters because tests upload the file to many hosts.
+///
+/// Returns the original path if `strip` is unavailable or fails.
+fn stripped_copy(dir: &Path, name: &str) -> PathBuf {
+    let program = dir.join(name);
+    let stripped_dir = dir.join("without-symbols");
+    let temp_path = stripped_dir.join(format!("{name}.{}", std::process::id()));
+    let stripped_path = stripped_dir.join(name);
+    std::fs::create_dir_all(&stripped_dir).expect("the target directory is writable");
+    match Command::new("strip").arg("-o").arg(&temp_path).arg(&program).status() {
         Ok(status) if status.success() => {
-            std::fs::rename(&new, &copy).expect("both are in one directory");
-            copy
+            std::fs::rename(&temp_path, &stripped_path).expect("failed to rename the stripped copy");
+            stripped_path
         }
         _ => program,
     }
 }
 
-/// Path of a program of `examples/`, built if it isn't up to date.
-pub fn example(name: &str) -> PathBuf {
-    built().join("examples").join(name)
+/// Returns the path of a program from `examples/`, building it first if necessary.
+pub fn example_path(name: &str) -> PathBuf {
+    ensure_built().join("examples").join(name)
 }
 
-/// Exit code as a shell has it in `$?`: for a signal, 128 plus its number.
-pub fn code(status: ExitStatus) -> i32 {
+/// Returns the exit code as a shell reports it in `$?`: 128 plus the signal number if a signal killed the process.
+pub fn exit_code(status: ExitStatus) -> i32 {
     status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or_default())
 }
 
-/// Writes a program that can be run at once.
+/// Writes an executable file that can be run immediately.
 ///
-/// A child process writes the file. If this process did, a program that another thread starts meanwhile would hold the file open for
-/// writing for a moment, and such a file can't be run.
-pub fn write(path: &Path, bytes: &[u8]) {
+/// A child process does the writing to avoid `ETXTBSY`. If this process opened the file, a child forked by another
+/// thread could briefly inherit the descriptor, and a file that is open for writing cannot be executed.
+pub fn write_executable(path: &Path, bytes: &[u8]) {
     let mut command = Command::new("sh");
     command.args(["-c", "cat > \"$0\" && chmod 755 \"$0\""]).arg(path).stdin(Stdio::piped());
-    let mut writer = command.spawn().expect("there is a shell");
-    let mut stdin = writer.stdin.take().expect("it was asked for");
-    stdin.write_all(bytes).expect("the shell reads to the end");
+    let mut writer = command.spawn().expect("failed to spawn sh");
+    let mut stdin = writer.stdin.take().expect("stdin is piped");
+    stdin.write_all(bytes).expect("failed to write to sh");
     drop(stdin);
-    assert!(writer.wait().expect("it was started here").success(), "cannot write {}", path.display());
+    assert!(writer.wait().expect("failed to wait for sh").success(), "cannot write {}", path.display());
 }
 
-/// Builds titan and the examples. Returns the folder that they are in.
-fn built() -> &'static Path {
-    static FOLDER: OnceLock<PathBuf> = OnceLock::new();
-    FOLDER.get_or_init(build)
+/// Builds titan and the examples once per process, and returns the output directory.
+fn ensure_built() -> &'static Path {
+    static OUTPUT_DIR: OnceLock<PathBuf> = OnceLock::new();
+    OUTPUT_DIR.get_or_init(build)
 }
 
-/// The directory `target/PROFILE` of the running test.
-pub(crate) fn profile_directory() -> PathBuf {
-    let test = std::env::current_exe().expect("a test knows its own path");
-    test.ancestors().nth(2).expect("tests are in target/PROFILE/deps").to_owned()
+/// Returns the `target/PROFILE` directory of the running test.
+pub(crate) fn profile_dir() -> PathBuf {
+    let test_exe = std::env::current_exe().expect("failed to locate the test executable");
+    test_exe.ancestors().nth(2).expect("tests are in target/PROFILE/deps").to_owned()
 }
 
 fn build() -> PathBuf {
-    let folder = profile_directory();
+    let output_dir = profile_dir();
     let mut command = Command::new(env!("CARGO"));
-    // Builds titan as tests of the workspace are built, with the features that only tests want (`--examples` adds them). With other
-    // features all dependencies would be compiled again.
-    command.args(["build", "--quiet", "--workspace", "--bin", "titan", "--bin", AGENT, "--examples"]);
-    if folder.ends_with("release") {
+    // `--examples` enables the features of dev-dependencies, so the feature set matches that of
+    // `cargo test --workspace`. A different feature set would recompile all dependencies.
+    command.args(["build", "--quiet", "--workspace", "--bin", "titan", "--bin", AGENT_FILE_NAME, "--examples"]);
+    if output_dir.ends_with("release") {
         command.arg("--release");
     }
     command.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(".."));
-    if let Some(target) = folder.parent() {
-        command.env("CARGO_TARGET_DIR", target);
+    if let Some(target_dir) = output_dir.parent() {
+        command.env("CARGO_TARGET_DIR", target_dir);
     }
     // Cargo sets these for the running test. The build script of `ring` watches them, so they would cause a rebuild.
     for (name, _) in std::env::vars_os() {
@@ -119,7 +128,7 @@ fn build() -> PathBuf {
             command.env_remove(name);
         }
     }
-    let status = command.status().expect("cargo runs");
-    assert!(status.success(), "titan can't be built");
-    folder
+    let status = command.status().expect("failed to run cargo");
+    assert!(status.success(), "failed to build titan");
+    output_dir
 }

@@ -1,4 +1,5 @@
-//! The namespaces in which a container engine runs. Everything in them is killed when the test drops them or is killed.
+//! Linux namespaces that isolate a container engine. All processes in them are killed when the sandbox is dropped or
+//! the test is killed.
 
 use std::env;
 use std::path::{self, Path, PathBuf};
@@ -7,82 +8,89 @@ use std::process::Command;
 use tempfile::TempDir;
 use titan_prerequisites::{can_unshare, has_programs, is_root, require};
 
-use crate::budget::Permit;
-use crate::test_env::Desk;
-use crate::testbed::holder::Holder;
+use crate::budget::BudgetPermit;
+use crate::test_env::TestEnv;
+use crate::testbed::holder::NamespaceHolder;
 use crate::testbed::tools;
 use crate::{failure_report, program};
 
-/// The image that every engine has: BusyBox, and the libraries of a dynamically linked titan.
+/// The image that every engine provides. It contains BusyBox and the shared libraries that titan needs.
 pub(crate) const IMAGE: &str = "localhost/box:1";
 
-/// Names the directory into which `.ci/containers` has installed the engines.
-const VARIABLE: &str = "TITAN_TEST_CONTAINERS";
-const UNSHARE: [&str; 7] = ["--net", "--mount", "--uts", "--ipc", "--pid", "--fork", "--kill-child"];
+/// Environment variable with the directory where `.ci/containers` installed the engines.
+const CONTAINERS_ENV_VAR: &str = "TITAN_TEST_CONTAINERS";
+const UNSHARE_ARGS: [&str; 7] = ["--net", "--mount", "--uts", "--ipc", "--pid", "--fork", "--kill-child"];
 
-/// A running script that has set up an engine, and has written `enter`, which runs a command where the engine is reachable.
+/// A container engine that runs in its own namespaces.
+///
+/// The engine's setup script writes a wrapper named `enter`, which runs a command inside these namespaces.
 pub struct Sandbox {
-    // Dropped first: the daemons write to the directory.
-    _holder: Holder,
-    directory: TempDir,
-    _permit: Permit,
+    // Must be dropped before `state_dir`, because the daemons write to that directory.
+    _holder: NamespaceHolder,
+    state_dir: TempDir,
+    _permit: BudgetPermit,
 }
 
 impl Sandbox {
-    /// Runs the script until it is ready. `program` is the file that it needs in the installation. None if the test is skipped.
-    pub(crate) fn start(script: &str, program: &str, budget_units: usize) -> Option<Self> {
-        let installation = env::var_os(VARIABLE).and_then(|directory| path::absolute(directory).ok());
-        let installation = installation.filter(|directory| directory.join(program).exists());
+    /// Starts the setup script and waits until it is ready.
+    ///
+    /// Returns `None` if the test is skipped, for example because `required_program` is missing from the installation
+    /// directory.
+    pub(crate) fn start(script: &str, required_program: &str, budget_units: usize) -> Option<Self> {
+        let install_dir = env::var_os(CONTAINERS_ENV_VAR).and_then(|dir| path::absolute(dir).ok());
+        let install_dir = install_dir.filter(|dir| dir.join(required_program).exists());
         let can_run = is_root()
             && has_programs(&["findmnt", "ip", "nsenter"])
-            && can_unshare(&UNSHARE, "true")
-            && require(installation.is_some(), &format!("${VARIABLE}/{program} (.ci/full install)"));
-        let installation = installation.filter(|_| can_run)?;
-        let permit = Permit::acquire(budget_units);
-        let mut directory = tempfile::Builder::new().prefix("engine-").tempdir().expect("a directory can be created");
-        let environment = [(VARIABLE, installation.as_path()), ("STATE", directory.path())];
-        let environment = environment.map(|(name, path)| (name, path.display().to_string()));
-        let mut holder = Holder::start(&UNSHARE, script, &environment, directory.path());
-        // Keeps the logs if the script fails.
-        directory.disable_cleanup(true);
-        holder.wait_ready();
-        directory.disable_cleanup(false);
-        Some(Self { _holder: holder, directory, _permit: permit })
+            && can_unshare(&UNSHARE_ARGS, "true")
+            && require(install_dir.is_some(), &format!("${CONTAINERS_ENV_VAR}/{required_program} (.ci/full install)"));
+        let install_dir = install_dir.filter(|_| can_run)?;
+        let permit = BudgetPermit::acquire(budget_units);
+        let mut state_dir =
+            tempfile::Builder::new().prefix("engine-").tempdir().expect("failed to create a temporary directory");
+        let env_vars = [(CONTAINERS_ENV_VAR, install_dir.as_path()), ("STATE", state_dir.path())];
+        let env_vars = env_vars.map(|(name, path)| (name, path.display().to_string()));
+        let mut holder = NamespaceHolder::spawn(&UNSHARE_ARGS, script, &env_vars, state_dir.path());
+        // Preserve the logs if the script fails and `wait_until_ready` panics.
+        state_dir.disable_cleanup(true);
+        holder.wait_until_ready();
+        state_dir.disable_cleanup(false);
+        Some(Self { _holder: holder, state_dir, _permit: permit })
     }
 
-    /// A file in the script's `$STATE` directory.
+    /// Returns the path of a file in the script's `$STATE` directory.
     pub(crate) fn path(&self, name: &str) -> PathBuf {
-        self.directory.path().join(name)
+        self.state_dir.path().join(name)
     }
 
-    /// A command that runs at the desk, in the engine's namespaces, with its client on PATH.
-    pub fn command(&self, desk: &Desk, program: impl AsRef<Path>) -> Command {
-        let mut command = desk.command("/bin/sh");
+    /// Returns a command that runs `program` in `env`, inside the engine's namespaces and with the engine's client on
+    /// `PATH`.
+    pub fn command(&self, env: &TestEnv, program: impl AsRef<Path>) -> Command {
+        let mut command = env.command("/bin/sh");
         command.arg(self.path("enter")).arg(program.as_ref());
         command
     }
 
-    /// A [`command`](Self::command) that runs titan.
-    pub fn titan(&self, desk: &Desk, arguments: &[&str]) -> Command {
-        let mut titan = self.command(desk, program::titan());
-        titan.args(arguments);
-        titan
+    /// Like [`command`](Self::command), but runs titan.
+    pub fn titan_command(&self, env: &TestEnv, args: &[&str]) -> Command {
+        let mut command = self.command(env, program::titan_path());
+        command.args(args);
+        command
     }
 
-    /// Runs the engine's client, which must succeed, and returns its stdout.
+    /// Runs a client program such as kubectl, asserts that it succeeds, and returns its stdout.
     #[track_caller]
-    pub(crate) fn output(&self, program: &str, arguments: &[&str]) -> String {
-        let mut command = tools::clean_command("/bin/sh");
-        command.arg(self.path("enter")).arg(program).args(arguments).env("HOME", self.directory.path());
-        String::from_utf8_lossy(&tools::run(&mut command).stdout).into_owned()
+    pub(crate) fn run_client(&self, program: &str, args: &[&str]) -> String {
+        let mut command = tools::isolated_command("/bin/sh");
+        command.arg(self.path("enter")).arg(program).args(args).env("HOME", self.state_dir.path());
+        String::from_utf8_lossy(&tools::run_checked(&mut command).stdout).into_owned()
     }
 }
 
 impl Drop for Sandbox {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            failure_report::record_kept(self.directory.path());
-            self.directory.disable_cleanup(true);
+            failure_report::print_preserved_dir(self.state_dir.path());
+            self.state_dir.disable_cleanup(true);
         }
     }
 }

@@ -1,4 +1,5 @@
-//! A real Slurm, used by an ordinary user: beside Titan in namespaces of its own, or on a host of a rig. `slurm.sh` describes it.
+//! A real Slurm cluster that tests use as an unprivileged user. It runs either in local namespaces or on a testbed
+//! host. `slurm.sh` contains its configuration.
 
 use std::fs;
 use std::io::Read;
@@ -9,18 +10,19 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use tempfile::TempDir;
 use titan_prerequisites::{can_unshare, has_programs, is_root};
 
-use crate::budget::Permit;
+use crate::budget::BudgetPermit;
 use crate::failure_report;
-use crate::test_env::other_user::OtherUser;
-use crate::test_env::{Desk, Outcome, PATIENCE, Running};
-use crate::testbed::{Host, wait_until};
+use crate::test_env::other_user::OtherUserEnv;
+use crate::test_env::{ProcessOutput, TestEnv, TestProcess, WAIT_TIMEOUT};
+use crate::testbed::{TestHost, wait_until};
 
-const PROGRAMS: [&str; 6] = ["slurmctld", "slurmd", "srun", "ip", "nsenter", "setpriv"];
-const SCRIPT: &str = include_str!("slurm.sh");
-const LIST_JOBS: &str = "squeue --all --noheader --format='%T %j'";
-/// Sets up the namespaces, starts Slurm, and kills all of it when stdin is closed. Slurm resolves names only if there is an
-/// interface besides loopback.
-const HOLDER: &str = r#"set -e
+const REQUIRED_PROGRAMS: [&str; 6] = ["slurmctld", "slurmd", "srun", "ip", "nsenter", "setpriv"];
+const SETUP_SCRIPT: &str = include_str!("slurm.sh");
+const LIST_JOBS_COMMAND: &str = "squeue --all --noheader --format='%T %j'";
+/// Sets up the namespaces, starts Slurm, and kills every process in the namespaces when stdin closes.
+///
+/// The veth pair is needed because Slurm resolves host names only if a non-loopback interface exists.
+const HOLDER_SCRIPT: &str = r#"set -e
 hostname localhost
 ip link set lo up
 ip link add v0 type veth peer name v1
@@ -37,136 +39,141 @@ for link in $(find /proc/[0-9]*/ns/net -maxdepth 0 -lname "net:?$(stat -L -c %i 
     [ "${pid%%/*}" = $$ ] || kill -KILL "${pid%%/*}" 2>/dev/null || :
 done"#;
 
-/// Slurm on the machine that Titan runs on. It stops when this is dropped.
+/// A Slurm cluster on the same machine as titan. The cluster stops on drop.
 #[derive(Debug)]
-pub struct Slurm {
-    user: OtherUser,
+pub struct SlurmCluster {
+    user: OtherUserEnv,
     uid: u32,
-    directory: TempDir,
+    state_dir: TempDir,
     holder: Child,
-    _permit: Permit,
+    _permit: BudgetPermit,
 }
 
-impl Slurm {
-    /// Starts the nodes n1, n2 and so on. Returns `None` if the test is skipped.
-    pub fn start(nodes: usize) -> Option<Self> {
-        static COUNT: AtomicU32 = AtomicU32::new(0);
-        if !(is_root() && has_programs(&PROGRAMS) && can_unshare(&["--net", "--uts", "--mount"], "true")) {
+impl SlurmCluster {
+    /// Starts a cluster with nodes named n1, n2 and so on. Returns `None` if the test is skipped.
+    pub fn start(node_count: usize) -> Option<Self> {
+        static NEXT_ID: AtomicU32 = AtomicU32::new(0);
+        if !(is_root() && has_programs(&REQUIRED_PROGRAMS) && can_unshare(&["--net", "--uts", "--mount"], "true")) {
             return None;
         }
-        let permit = Permit::acquire(nodes + 1);
-        let uid = 100_000 + std::process::id() % 10_000 * 100 + COUNT.fetch_add(1, Ordering::Relaxed);
-        let user = OtherUser::become_one(uid)?;
-        let directory = tempfile::tempdir().unwrap();
-        fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o755)).unwrap();
-        let passwd = format!("root:x:0:0::/root:/bin/sh\nuser:x:{uid}:{uid}::{}:/bin/sh\n", user.desk.home().display());
-        fs::write(directory.path().join("passwd"), passwd).unwrap();
+        let permit = BudgetPermit::acquire(node_count + 1);
+        let uid = 100_000 + std::process::id() % 10_000 * 100 + NEXT_ID.fetch_add(1, Ordering::Relaxed);
+        let user = OtherUserEnv::create(uid)?;
+        let state_dir = tempfile::tempdir().unwrap();
+        fs::set_permissions(state_dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
+        let passwd = format!("root:x:0:0::/root:/bin/sh\nuser:x:{uid}:{uid}::{}:/bin/sh\n", user.env.home().display());
+        fs::write(state_dir.path().join("passwd"), passwd).unwrap();
         let mut holder = Command::new("unshare");
-        holder.args(["--net", "--uts", "--mount", "sh", "-c", HOLDER, "holder"]).arg(directory.path());
-        holder.args([&nodes.to_string(), SCRIPT]).stdin(Stdio::piped()).stdout(Stdio::piped());
+        holder.args(["--net", "--uts", "--mount", "sh", "-c", HOLDER_SCRIPT, "holder"]).arg(state_dir.path());
+        holder.args([&node_count.to_string(), SETUP_SCRIPT]).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut holder = holder.spawn().unwrap();
-        holder.stdout.as_mut().unwrap().read_exact(&mut [0; 3]).expect("Slurm starts");
-        Some(Self { user, uid, directory, holder, _permit: permit })
+        holder.stdout.as_mut().unwrap().read_exact(&mut [0; 3]).expect("failed to start Slurm");
+        Some(Self { user, uid, state_dir, holder, _permit: permit })
     }
 
-    /// The user's home and working directory.
-    pub fn desk(&self) -> &Desk {
-        &self.user.desk
+    /// Returns the test environment of the unprivileged user.
+    pub fn env(&self) -> &TestEnv {
+        &self.user.env
     }
 
-    fn enter(&self, mut nsenter: Command) -> Command {
+    fn enter_namespaces(&self, mut nsenter: Command) -> Command {
         nsenter.args(["--net", "--uts", "--mount", "--target", &self.holder.id().to_string()]);
-        nsenter.arg(format!("--wd={}", self.desk().path("").display()));
-        nsenter.env("SLURM_CONF", self.directory.path().join("slurm.conf"));
+        nsenter.arg(format!("--wd={}", self.env().path("").display()));
+        nsenter.env("SLURM_CONF", self.state_dir.path().join("slurm.conf"));
         nsenter
     }
 
-    /// Returns a command that runs a program as the user. `$titan` is the program under test.
+    /// Returns a command that runs `program` as the user. `$titan` is set to the path of the titan executable.
     pub fn command(&self, program: &str) -> Command {
-        let mut command = self.enter(self.desk().command("nsenter"));
+        let mut command = self.enter_namespaces(self.env().command("nsenter"));
         command.args([format!("--setuid={}", self.uid), format!("--setgid={}", self.uid)]).arg(program);
         command.env("titan", self.user.executable());
         command
     }
 
-    /// Returns a command that runs Titan as the user.
-    pub fn titan(&self, arguments: &[&str]) -> Command {
-        let mut titan = self.command(self.user.executable().to_str().unwrap());
-        titan.args(arguments);
-        titan
+    /// Returns a command that runs titan as the user.
+    pub fn titan_command(&self, args: &[&str]) -> Command {
+        let mut command = self.command(self.user.executable().to_str().unwrap());
+        command.args(args);
+        command
     }
 
-    /// Runs Titan to its end.
+    /// Runs titan as the user and waits for it to exit.
     #[track_caller]
-    pub fn run(&self, arguments: &[&str]) -> Outcome {
-        Running::start(&mut self.titan(arguments)).wait()
+    pub fn run_titan(&self, args: &[&str]) -> ProcessOutput {
+        TestProcess::spawn(&mut self.titan_command(args)).wait()
     }
 
-    /// Runs a line of `sh` as the user.
+    /// Runs a shell script as the user.
     #[track_caller]
-    pub fn sh(&self, line: &str) -> Outcome {
-        Running::start(self.command("sh").args(["-c", line])).wait()
+    pub fn run_sh(&self, script: &str) -> ProcessOutput {
+        TestProcess::spawn(self.command("sh").args(["-c", script])).wait()
     }
 
-    /// Runs a line of `sh` as the administrator, and returns its output.
+    /// Runs a shell script as root, asserts that it succeeds, and returns its stdout.
     #[track_caller]
-    pub fn administer(&self, line: &str) -> String {
-        Running::start(self.enter(Command::new("nsenter")).args(["sh", "-c", line])).wait().expect(0).text()
+    pub fn run_as_admin(&self, script: &str) -> String {
+        TestProcess::spawn(self.enter_namespaces(Command::new("nsenter")).args(["sh", "-c", script]))
+            .wait()
+            .assert_exit_code(0)
+            .stdout_text()
     }
 
     /// Returns the state and the name of each job.
     pub fn jobs(&self) -> Vec<String> {
-        self.administer(LIST_JOBS).lines().map(str::to_owned).collect()
+        self.run_as_admin(LIST_JOBS_COMMAND).lines().map(str::to_owned).collect()
     }
 
     /// Waits until the queue is empty.
     #[track_caller]
     pub fn wait_for_no_jobs(&self) {
-        wait_until(PATIENCE, "Slurm has no job left", || self.jobs().is_empty());
+        wait_until(WAIT_TIMEOUT, "the Slurm queue is empty", || self.jobs().is_empty());
     }
 }
 
-impl Drop for Slurm {
+impl Drop for SlurmCluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            failure_report::record_kept(self.directory.path());
-            self.directory.disable_cleanup(true);
+            failure_report::print_preserved_dir(self.state_dir.path());
+            self.state_dir.disable_cleanup(true);
         }
         drop(self.holder.stdin.take());
         let _ = self.holder.wait();
     }
 }
 
-/// Slurm on a host of a rig, which is both the login node and all compute nodes.
-pub struct LoginNode<'h>(pub &'h Host);
+/// A Slurm cluster on one testbed host, which acts as the login node and as every compute node.
+pub struct SlurmLoginNode<'h>(pub &'h TestHost);
 
-impl<'h> LoginNode<'h> {
-    /// Returns true if the test has to be skipped.
-    pub fn is_skipped() -> bool {
-        crate::testbed::skipped() || !has_programs(&PROGRAMS)
+impl<'h> SlurmLoginNode<'h> {
+    /// Returns `true` if the test must be skipped because a prerequisite is missing.
+    pub fn should_skip() -> bool {
+        crate::testbed::should_skip() || !has_programs(&REQUIRED_PROGRAMS)
     }
 
-    /// Starts Slurm with the nodes n1, n2 and so on. It stops with the host.
-    pub fn start(host: &'h Host, nodes: usize) -> Self {
+    /// Starts Slurm on `host`, with nodes named n1, n2 and so on. Slurm stops when the host does.
+    pub fn start(host: &'h TestHost, node_count: usize) -> Self {
         let node = Self(host);
-        node.administer(&format!("mount -t tmpfs -o mode=755 tmpfs /etc/slurm; set -- /etc/slurm {nodes}\n{SCRIPT}"));
+        node.run_as_admin(&format!(
+            "mount -t tmpfs -o mode=755 tmpfs /etc/slurm; set -- /etc/slurm {node_count}\n{SETUP_SCRIPT}"
+        ));
         node
     }
 
-    /// Runs a line of `sh` as the administrator, and returns its output.
+    /// Runs a shell script as root, asserts that it succeeds, and returns its stdout.
     #[track_caller]
-    pub fn administer(&self, line: &str) -> String {
-        Outcome::from(self.0.exec(line)).expect(0).text()
+    pub fn run_as_admin(&self, script: &str) -> String {
+        ProcessOutput::from(self.0.exec(script)).assert_exit_code(0).stdout_text()
     }
 
     /// Returns the state and the name of each job.
     pub fn jobs(&self) -> Vec<String> {
-        self.administer(LIST_JOBS).lines().map(str::to_owned).collect()
+        self.run_as_admin(LIST_JOBS_COMMAND).lines().map(str::to_owned).collect()
     }
 
     /// Waits until the queue is empty.
     #[track_caller]
     pub fn wait_for_no_jobs(&self) {
-        wait_until(PATIENCE, "Slurm has no job left", || self.jobs().is_empty());
+        wait_until(WAIT_TIMEOUT, "the Slurm queue is empty", || self.jobs().is_empty());
     }
 }

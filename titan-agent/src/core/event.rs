@@ -1,171 +1,177 @@
-//! Events that an agent handles, and effects that it asks for.
+//! The inputs (events) and outputs (effects) of the agent's state machine.
 
-#![expect(missing_docs, reason = "a field has a comment only if its name and type don't say everything")]
+#![expect(missing_docs, reason = "self-explanatory fields are not documented")]
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use titan_proto::command::ProcessEnd;
-use titan_proto::files::{Entry, FileSet};
+use titan_proto::command::ProcessExit;
+use titan_proto::files::{FileEntry, FileSetId};
 use titan_proto::id::{AttemptId, JobId, TaskId};
-use titan_proto::message::{Configure, Outcome, Part, ToAgent, ToManager, Work};
-use titan_proto::service::Endpoint;
+use titan_proto::message::{AttemptOutcome, JobPayload, SessionConfig, TaskPayload, ToAgent, ToManager};
+use titan_proto::service::ServiceEndpoint;
 use titan_proto::time::Timestamp;
 
-/// An event for the agent.
+/// An input to the agent's state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Event {
+pub enum AgentEvent {
     /// A message from the manager.
     Message(ToAgent),
-    /// The manager has heard what was sent at that time. It counts the silence of this agent from then or later, so the lease begins
-    /// anew then, however late the answer has come.
-    Heard { at: Timestamp },
-    /// The files of an attempt are here, or can't be had.
-    Staged {
+    /// The manager acknowledged a frame that the agent sent at time `at`.
+    ///
+    /// This proves that the manager heard from the agent no earlier than `at`. The lease is therefore renewed from
+    /// `at`, regardless of when the acknowledgment arrived.
+    LeaseRenewed { at: Timestamp },
+    /// Fetching an attempt's input files has succeeded or failed.
+    InputsStaged {
         attempt: AttemptId,
-        /// The attempt's outcome if its files can't be had. It has never begun.
-        failure: Option<Outcome>,
+        /// The attempt's outcome if the inputs could not be fetched. In that case, the attempt never starts.
+        failure: Option<AttemptOutcome>,
     },
-    /// An attempt that waited for a slot has got one.
-    Begun { attempt: AttemptId },
-    /// Answer to [`Effect::Withdraw`].
-    Withdrawn {
+    /// An attempt that was waiting for a slot has started.
+    AttemptStarted { attempt: AttemptId },
+    /// The reply to [`AgentEffect::Withdraw`].
+    WithdrawReply {
         attempt: AttemptId,
-        /// The attempt hadn't begun, and never will.
-        had_waited: bool,
+        /// Whether the attempt was removed before it could start.
+        was_withdrawn: bool,
     },
-    /// A replica of a service is ready.
-    Ready { attempt: AttemptId, endpoint: Endpoint },
-    /// An attempt has a message for the user: a warning, or a report of kept files or killed processes.
+    /// A service replica has passed its readiness check.
+    ReplicaReady { attempt: AttemptId, endpoint: ServiceEndpoint },
+    /// An attempt has a message for the user: a warning, or a report of retained files or killed processes.
     Notice { attempt: AttemptId, message: ToManager },
-    /// An attempt has ended.
-    Computed { attempt: AttemptId, end: Computed },
-    /// The number of attempts for which the machine has room was determined.
-    Room {
-        /// Number of attempts that can run at once.
-        tasks: u32,
-        /// Reason if there is room for fewer attempts than slots.
+    /// An attempt has finished.
+    AttemptFinished { attempt: AttemptId, completion: AttemptCompletion },
+    /// The host's capacity was measured.
+    CapacityMeasured {
+        /// Number of attempts that the host's resource limits allow to run concurrently.
+        capacity: u32,
+        /// Describes the limiting resource if the capacity is below the slot count.
         reason: String,
     },
-    /// The channel to the manager is gone; another one may come.
-    ChannelClosed,
-    /// A manager of a later epoch has taken over with a new session.
+    /// The connection to the manager was closed. The manager may reconnect.
+    ConnectionClosed,
+    /// A newer manager has taken over with a new session.
     TakenOver,
-    /// The manager ends the session.
+    /// The manager has closed the session.
     Goodbye,
-    /// Time has passed.
+    /// The periodic timer fired.
     Tick,
 }
 
-/// End of an attempt.
+/// How an attempt finished, as reported by its executor.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Computed {
-    /// The computation has a result.
-    Completed { result: Bytes, crc: u32, compute: Duration },
-    /// The task failed without a result.
+pub enum AttemptCompletion {
+    /// A kernel computed its result.
+    KernelSucceeded { result: Bytes, crc: u32, compute_time: Duration },
+    /// The attempt failed without a result.
     Failed { reason: String },
-    /// The attempt was told to stop.
+    /// The attempt was stopped on request.
     Cancelled,
-    /// A command has ended, in whatever way. Its output was sent while it ran.
-    Ended {
-        outcome: Outcome,
-        /// Exit status and resource use of the process, if there was one.
-        process: Option<ProcessEnd>,
-        /// Number of bytes that were sent.
-        bytes: u64,
+    /// A command finished, successfully or not. Its output was already streamed while it ran.
+    CommandFinished {
+        outcome: AttemptOutcome,
+        /// Exit status and resource usage, if a process was spawned.
+        process: Option<ProcessExit>,
+        /// Number of output bytes that were streamed to the manager.
+        streamed_bytes: u64,
     },
 }
 
-impl Computed {
-    /// Makes the end of a command's attempt that never had a process.
-    pub(crate) fn ended(outcome: Outcome) -> Self {
-        Self::Ended { outcome, process: None, bytes: 0 }
+impl AttemptCompletion {
+    /// Creates the completion of an attempt that never spawned a process.
+    pub(crate) fn without_process(outcome: AttemptOutcome) -> Self {
+        Self::CommandFinished { outcome, process: None, streamed_bytes: 0 }
     }
 }
 
-/// Action that an agent wants done. Effects are carried out in order.
+/// An action that the state machine asks its caller to perform. Effects must be applied in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Effect {
-    /// Apply this configuration, such as the slots and the heartbeat.
-    Configure(Configure),
+pub enum AgentEffect {
+    /// Apply the session's settings, such as the slot count and the heartbeat interval.
+    Configure(SessionConfig),
     /// Change the number of slots.
-    Slots(u32),
-    /// Get a job's work ready.
-    Prepare { job: JobId, work: Work },
+    SetSlots(u32),
+    /// Register a job with its executor.
+    PrepareJob { job: JobId, payload: JobPayload },
     /// Send a message to the manager.
     Send(ToManager),
-    /// Send a result, then a message.
+    /// Send an attempt's result, followed by its outcome.
     SendResult {
         attempt: AttemptId,
         result: Bytes,
-        /// Message that follows the last byte of the result.
-        then: ToManager,
+        /// The message to send after the last byte of the result.
+        outcome: ToManager,
     },
-    /// Add entries to a set of files.
-    Files { set: FileSet, entries: Vec<Entry> },
-    /// Fetch the files of these sets; `Staged` follows.
-    Stage { attempt: AttemptId, sets: Vec<FileSet> },
-    /// Note the end of a piece of a file.
-    Piece {
+    /// Append entries to a file set.
+    AddFileEntries { set: FileSetId, entries: Vec<FileEntry> },
+    /// Fetch the files in `sets`. Answered by [`AgentEvent::InputsStaged`].
+    StageInputs { attempt: AttemptId, sets: Vec<FileSetId> },
+    /// Complete the download of a file chunk.
+    FinishChunk {
         stream: u64,
-        /// Reason why the piece doesn't come.
+        /// Why the manager could not send the chunk, or `None` on success.
         failure: Option<String>,
     },
-    /// Release the files of an attempt that needs them no more.
-    Release { attempt: AttemptId },
-    /// Start an attempt; `Computed` follows. If it waits for a slot, `Begun` comes first, unless it is stopped or withdrawn.
+    /// Release the input files of an attempt that no longer needs them.
+    ReleaseInputs { attempt: AttemptId },
+    /// Start an attempt. Answered by [`AgentEvent::AttemptFinished`].
+    ///
+    /// If `waits_for_slot` is set, [`AgentEvent::AttemptStarted`] is delivered first, unless the attempt is stopped or
+    /// withdrawn while it waits.
     Start {
         attempt: AttemptId,
         task: TaskId,
-        /// Number of this try at the task.
-        tried: u32,
-        /// Work of this task beyond what its job says.
-        part: Part,
-        /// The attempt waits for a slot.
-        waits: bool,
+        /// The 1-based count of this task's attempts.
+        attempt_count: u32,
+        /// The task-specific input that supplements the job's payload.
+        payload: TaskPayload,
+        /// Whether the attempt is dispatched early and must wait for a free slot.
+        waits_for_slot: bool,
     },
-    /// Keep an attempt that still waits for its slot from beginning; `Withdrawn` follows.
+    /// Remove an attempt that is still waiting for a slot. Answered by [`AgentEvent::WithdrawReply`].
     Withdraw { attempt: AttemptId },
-    /// Send an attempt's stream again from a given byte on, and then its outcome if it has ended.
-    SayAgain {
+    /// Resend the part of an attempt's output stream that the manager is missing, followed by the outcome if there is
+    /// one.
+    ResendStream {
         attempt: AttemptId,
-        /// Number of bytes of the stream that the manager has.
-        have: u64,
-        /// The result, if it was sent as a whole.
+        /// Number of bytes of the stream that the manager has already received.
+        received_bytes: u64,
+        /// The complete result of a kernel task. Empty if the output was streamed.
         result: Bytes,
-        /// The outcome. None: the attempt still runs.
-        then: Option<ToManager>,
+        /// The outcome, or `None` if the attempt is still running.
+        outcome: Option<ToManager>,
     },
-    /// Forget an attempt's stream, of which nothing is needed.
-    Drop { attempt: AttemptId },
-    /// Stop an attempt; `Computed` follows all the same.
+    /// Discard the remaining state of an attempt's output stream.
+    DiscardStream { attempt: AttemptId },
+    /// Stop an attempt. [`AgentEvent::AttemptFinished`] is still delivered.
     Stop { attempt: AttemptId },
-    /// End a replica gently; `Computed` follows with what it leaves.
+    /// Stop a service replica gracefully. [`AgentEvent::AttemptFinished`] follows once its outputs have been sent.
     Retire { attempt: AttemptId },
-    /// Tell tasks where the ready replicas of a service are.
-    Serving { service: String, endpoints: Vec<Endpoint> },
-    /// End now, without waiting for anything.
-    Exit(Exit),
+    /// Publish the endpoints of a service's ready replicas to tasks.
+    SetEndpoints { service: String, endpoints: Vec<ServiceEndpoint> },
+    /// Exit immediately, without waiting for running attempts.
+    Exit(AgentExitReason),
 }
 
-/// Reason why an agent ends.
+/// The reason why an agent exits.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Exit {
-    /// The manager said goodbye.
+pub enum AgentExitReason {
+    /// The manager closed the session.
     Goodbye,
-    /// The channel is gone.
-    ChannelClosed,
-    /// Another session has begun, or a manager of a later epoch has come.
+    /// The connection was closed, and the agent does not wait for another.
+    ConnectionClosed,
+    /// A manager started a new session without adopting the agent's attempts.
     Superseded,
-    /// Nothing was heard from the manager for the length of the lease.
-    LeaseOver,
-    /// The manager has broken the protocol.
-    Protocol { reason: ProtocolError },
+    /// The agent had no contact with the manager for the duration of the lease.
+    LeaseExpired,
+    /// The manager violated the protocol.
+    Protocol { reason: ManagerProtocolError },
 }
 
-/// A task that the manager must not have sent.
+/// A protocol violation by the manager.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum ProtocolError {
+pub enum ManagerProtocolError {
     #[error("protocol error: received a task before the configuration")]
     NotConfigured,
     #[error("protocol error: received a task for an unknown job")]

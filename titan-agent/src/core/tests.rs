@@ -1,68 +1,79 @@
-//! Tests of what an agent says and does, message by message.
+//! Tests for the agent's state machine.
 
-use titan_proto::command::{CommandTask, ProcessEnd};
-use titan_proto::files::FileSet;
+use titan_proto::command::{CommandTask, ProcessExit};
+use titan_proto::files::FileSetId;
 use titan_proto::id::Epoch;
-use titan_proto::message::{KeptFiles, Work};
+use titan_proto::message::{JobPayload, RetainedFiles};
 
-use super::starts::{AHEAD, TOGETHER};
+use super::dispatch::{MAX_BURST_PER_SLOT, MAX_WAITING_PER_SLOT};
 use super::*;
 
-fn configure(slots: u32, heartbeat_ms: u64, lease_ms: u64) -> Configure {
-    let batch = "b".to_owned();
-    let host = "h".to_owned();
-    Configure {
-        batch,
-        host,
+const HEARTBEAT_MS: u64 = 10_000;
+const LEASE_MS: u64 = 60_000;
+
+fn session_config(slots: u32, heartbeat_ms: u64, lease_ms: u64) -> SessionConfig {
+    SessionConfig {
+        batch: "b".to_owned(),
+        host: "h".to_owned(),
         slots,
         heartbeat_ms,
         lease_ms,
-        ends_with_channel: lease_ms == 0,
+        exits_on_disconnect: lease_ms == 0,
         cache_bytes: 0,
         reports_load: false,
-        kept_key: 6,
-        time_left_ms: None,
+        retention_key: 6,
+        remaining_time_ms: None,
         declared_gpus: None,
         reports_gpus: false,
     }
 }
 
-struct Host {
+/// A configured agent with one kernel job and a manual clock.
+struct AgentHarness {
     agent: Agent,
     now: Timestamp,
 }
 
-impl Host {
+impl AgentHarness {
     fn new(slots: u32) -> Self {
-        let mut host = Self { agent: Agent::new(Timestamp::default()), now: Timestamp::default() };
-        host.told(ToAgent::Configure(configure(slots, 10_000, 60_000)));
-        let work = Work::Kernel { name: "test".into(), params: vec![], timeout_ms: 0 };
-        host.told(ToAgent::Job { job: JobId(0), work });
-        host
+        let mut harness = Self { agent: Agent::new(Timestamp::default()), now: Timestamp::default() };
+        harness.receive(ToAgent::Configure(session_config(slots, HEARTBEAT_MS, LEASE_MS)));
+        let payload = JobPayload::Kernel { name: "test".into(), params: vec![], timeout_ms: 0 };
+        harness.receive(ToAgent::DefineJob { job: JobId(0), payload });
+        harness
     }
 
-    fn on(&mut self, event: Event) -> Vec<Effect> {
+    fn handle(&mut self, event: AgentEvent) -> Vec<AgentEffect> {
         let mut effects = Vec::new();
         self.agent.handle(self.now, event, &mut effects);
         effects
     }
 
-    fn told(&mut self, message: ToAgent) -> Vec<Effect> {
-        self.on(Event::Message(message))
+    fn receive(&mut self, message: ToAgent) -> Vec<AgentEffect> {
+        self.handle(AgentEvent::Message(message))
     }
 
-    fn start(&mut self, number: u32) -> Vec<Effect> {
-        self.told(ToAgent::Start { attempt: attempt(number), task: task(number), tried: 1, part: Part::OfJob })
+    fn enqueue(&mut self, number: u32) -> Vec<AgentEffect> {
+        self.receive(ToAgent::Start {
+            attempt: attempt(number),
+            task: task(number),
+            attempt_count: 1,
+            payload: TaskPayload::JobKernel,
+        })
     }
 
-    fn ends(&mut self, number: u32, bytes: usize) -> Vec<Effect> {
-        let end = Computed::Completed { result: vec![0; bytes].into(), crc: 0, compute: Duration::from_secs(1) };
-        self.on(Event::Computed { attempt: attempt(number), end })
+    fn complete(&mut self, number: u32, result_bytes: usize) -> Vec<AgentEffect> {
+        let completion = AttemptCompletion::KernelSucceeded {
+            result: vec![0; result_bytes].into(),
+            crc: 0,
+            compute_time: Duration::from_secs(1),
+        };
+        self.handle(AgentEvent::AttemptFinished { attempt: attempt(number), completion })
     }
 
-    fn later(&mut self, seconds: u64) -> Vec<Effect> {
+    fn tick_after_secs(&mut self, seconds: u64) -> Vec<AgentEffect> {
         self.now = self.now + Duration::from_secs(seconds);
-        self.on(Event::Tick)
+        self.handle(AgentEvent::Tick)
     }
 }
 
@@ -74,245 +85,299 @@ fn task(index: u32) -> TaskId {
     TaskId { job: JobId(0), index }
 }
 
-fn computes(effects: &[Effect]) -> Vec<u32> {
+/// Returns the numbers of the attempts that `effects` dispatch to an executor.
+fn started_attempts(effects: &[AgentEffect]) -> Vec<u32> {
     effects
         .iter()
         .filter_map(|effect| match effect {
-            Effect::Start { attempt, .. } => Some(attempt.number),
+            AgentEffect::Start { attempt, .. } => Some(attempt.number),
             _ => None,
         })
         .collect()
 }
 
 #[test]
-fn a_start_is_announced_before_it_is_carried_out() {
-    let started = Effect::Send(ToManager::Started { attempt: attempt(1) });
-    let compute = Effect::Start { attempt: attempt(1), task: task(1), tried: 1, part: Part::OfJob, waits: false };
-    assert_eq!(Host::new(1).start(1), [started, compute]);
-}
-
-#[test]
-fn no_more_run_than_there_are_slots() {
-    let mut host = Host::new(2);
-    assert_eq!(computes(&host.start(1)), [1]);
-    assert_eq!(computes(&host.start(2)), [2]);
-    assert_eq!(computes(&host.start(3)), []);
-    assert_eq!(computes(&host.ends(1, 10)), [3]);
-}
-
-#[test]
-fn a_task_overtakes_one_that_waits_for_files_only_on_a_host_with_several_slots() {
-    for (slots, before, after) in [(1, vec![], vec![1]), (2, vec![2], vec![1])] {
-        let mut host = Host::new(slots);
-        let command = CommandTask { inputs: vec![FileSet::Attempt(attempt(1))], ..CommandTask::default() };
-        let part = Part::Command(Box::new(command));
-        host.told(ToAgent::Start { attempt: attempt(1), task: task(1), tried: 1, part });
-        assert_eq!(computes(&host.start(2)), before, "{slots} slots");
-        assert_eq!(computes(&host.on(Event::Staged { attempt: attempt(1), failure: None })), after, "{slots} slots");
-    }
-}
-
-#[test]
-fn of_many_computations_that_are_over_at_once_several_are_begun_together() {
-    let ends_at_once = |host: &mut Host, number| {
-        let end = Computed::Completed { result: Bytes::new(), crc: 0, compute: Duration::from_micros(1) };
-        computes(&host.on(Event::Computed { attempt: attempt(number), end }))
+fn start_is_announced_before_attempt_runs() {
+    let announcement = AgentEffect::Send(ToManager::Started { attempt: attempt(1) });
+    let start = AgentEffect::Start {
+        attempt: attempt(1),
+        task: task(1),
+        attempt_count: 1,
+        payload: TaskPayload::JobKernel,
+        waits_for_slot: false,
     };
-    let together = TOGETHER as u32;
-    let mut host = Host::new(1);
-    host.start(1);
-    // This task was tried before and may have taken an agent down.
-    host.told(ToAgent::Start { attempt: attempt(2), task: task(2), tried: 2, part: Part::OfJob });
-    let all = 5 * together;
-    (3..=all).for_each(|number| assert_eq!(computes(&host.start(number)), []));
-    assert_eq!(ends_at_once(&mut host, 1), [2]);
-    assert_eq!(ends_at_once(&mut host, 2), (3..3 + together).collect::<Vec<_>>());
-    let mut begun = 2 + together;
-    for number in 3..=all {
-        let left = host.agent.running() as u32 - 1;
-        let wait = all - begun;
-        let more = ends_at_once(&mut host, number).len() as u32;
-        // More computations are begun when half of them are over: fewer and fewer, and the last ones as slots get free.
-        assert!(more == 0 || left <= together / 2 && left + more <= 1.max(wait / 2), "{more} of {wait} beside {left}");
-        begun += more;
-        assert!(host.agent.running() as u32 <= together, "{} run after {number}", host.agent.running());
-    }
-    assert_eq!((begun, host.agent.running()), (all, 0));
-    // No more slow computations run than there are slots.
-    host.start(all + 1);
-    host.ends(all + 1, 0);
-    (all + 2..=all + 200).for_each(|number| drop(host.start(number)));
-    assert_eq!((host.agent.running(), computes(&host.ends(all + 2, 0))), (1, vec![all + 3]));
+    assert_eq!(AgentHarness::new(1).enqueue(1), [announcement, start]);
 }
 
 #[test]
-fn what_has_not_begun_can_be_given_back() {
-    let mut host = Host::new(1);
-    host.start(1);
-    host.start(2);
-    let recall = |number| ToAgent::Recall { attempt: attempt(number) };
-    assert_eq!(host.told(recall(2)), [Effect::Send(ToManager::Recalled { attempt: attempt(2) })]);
-    assert_eq!(host.told(recall(1)), [Effect::Send(ToManager::AlreadyStarted { attempt: attempt(1) })]);
-    assert_eq!(computes(&host.ends(1, 0)), [], "attempt 2 is gone");
+fn concurrency_is_limited_by_slots() {
+    let mut harness = AgentHarness::new(2);
+    assert_eq!(started_attempts(&harness.enqueue(1)), [1]);
+    assert_eq!(started_attempts(&harness.enqueue(2)), [2]);
+    assert_eq!(started_attempts(&harness.enqueue(3)), []);
+    assert_eq!(started_attempts(&harness.complete(1, 10)), [3]);
 }
 
-/// Makes a host with one slot and many short commands, the first of which has just ended.
-fn host_of_short_commands() -> (Host, Vec<Effect>) {
-    let mut host = Host::new(1);
-    for number in 1..=3 * AHEAD as u32 {
+#[test]
+fn task_waiting_for_inputs_is_overtaken_only_with_multiple_slots() {
+    for (slots, started_before_staging, started_after_staging) in [(1, vec![], vec![1]), (2, vec![2], vec![1])] {
+        let mut harness = AgentHarness::new(slots);
+        let command = CommandTask { inputs: vec![FileSetId::Attempt(attempt(1))], ..CommandTask::default() };
+        let payload = TaskPayload::Command(Box::new(command));
+        harness.receive(ToAgent::Start { attempt: attempt(1), task: task(1), attempt_count: 1, payload });
+        assert_eq!(started_attempts(&harness.enqueue(2)), started_before_staging, "{slots} slots");
+        assert_eq!(
+            started_attempts(&harness.handle(AgentEvent::InputsStaged { attempt: attempt(1), failure: None })),
+            started_after_staging,
+            "{slots} slots"
+        );
+    }
+}
+
+#[test]
+fn fast_kernel_tasks_start_in_bursts() {
+    let complete_instantly = |harness: &mut AgentHarness, number| {
+        let completion =
+            AttemptCompletion::KernelSucceeded { result: Bytes::new(), crc: 0, compute_time: Duration::from_micros(1) };
+        started_attempts(&harness.handle(AgentEvent::AttemptFinished { attempt: attempt(number), completion }))
+    };
+    let burst_size = MAX_BURST_PER_SLOT as u32;
+    let mut harness = AgentHarness::new(1);
+    harness.enqueue(1);
+    // A retry may have crashed an agent before, so it must not join a burst.
+    harness.receive(ToAgent::Start {
+        attempt: attempt(2),
+        task: task(2),
+        attempt_count: 2,
+        payload: TaskPayload::JobKernel,
+    });
+    let total = 5 * burst_size;
+    (3..=total).for_each(|number| assert_eq!(started_attempts(&harness.enqueue(number)), []));
+    assert_eq!(complete_instantly(&mut harness, 1), [2]);
+    assert_eq!(complete_instantly(&mut harness, 2), (3..3 + burst_size).collect::<Vec<_>>());
+    let mut started_count = 2 + burst_size;
+    for number in 3..=total {
+        let still_running = harness.agent.running_count() as u32 - 1;
+        let queued = total - started_count;
+        let newly_started = complete_instantly(&mut harness, number).len() as u32;
+        // A new burst starts only after half of the previous one has finished, and takes at most half of the queue.
+        assert!(
+            newly_started == 0 || still_running <= burst_size / 2 && still_running + newly_started <= 1.max(queued / 2),
+            "started {newly_started} of {queued} queued with {still_running} still running"
+        );
+        started_count += newly_started;
+        assert!(
+            harness.agent.running_count() as u32 <= burst_size,
+            "{} running after attempt {number} finished",
+            harness.agent.running_count()
+        );
+    }
+    assert_eq!((started_count, harness.agent.running_count()), (total, 0));
+    // Slow kernel tasks are limited by the slot count again.
+    harness.enqueue(total + 1);
+    harness.complete(total + 1, 0);
+    (total + 2..=total + 200).for_each(|number| drop(harness.enqueue(number)));
+    assert_eq!(
+        (harness.agent.running_count(), started_attempts(&harness.complete(total + 2, 0))),
+        (1, vec![total + 3])
+    );
+}
+
+#[test]
+fn only_queued_attempts_can_be_recalled() {
+    let mut harness = AgentHarness::new(1);
+    harness.enqueue(1);
+    harness.enqueue(2);
+    let recall = |number| ToAgent::Recall { attempt: attempt(number) };
+    assert_eq!(harness.receive(recall(2)), [AgentEffect::Send(ToManager::Recalled { attempt: attempt(2) })]);
+    assert_eq!(harness.receive(recall(1)), [AgentEffect::Send(ToManager::AlreadyStarted { attempt: attempt(1) })]);
+    assert_eq!(started_attempts(&harness.complete(1, 0)), [], "attempt 2 was recalled");
+}
+
+/// Creates a single-slot agent with many queued commands, and completes the first one quickly.
+///
+/// Also returns the effects of that completion.
+fn harness_with_fast_commands() -> (AgentHarness, Vec<AgentEffect>) {
+    let mut harness = AgentHarness::new(1);
+    for number in 1..=3 * MAX_WAITING_PER_SLOT as u32 {
         let attempt = attempt(number);
         let task = task(number);
-        let part = Part::Command(Box::default());
-        host.told(ToAgent::Start { attempt, task, tried: 1, part });
+        let payload = TaskPayload::Command(Box::default());
+        harness.receive(ToAgent::Start { attempt, task, attempt_count: 1, payload });
     }
-    assert!(host.agent.ahead.is_empty(), "nothing is known of them yet");
-    let effects = host.on(Event::Computed { attempt: attempt(1), end: short() });
-    (host, effects)
+    assert!(harness.agent.awaiting_slot.is_empty(), "no run time has been measured yet");
+    let effects =
+        harness.handle(AgentEvent::AttemptFinished { attempt: attempt(1), completion: fast_command_completion() });
+    (harness, effects)
 }
 
-fn short() -> Computed {
-    let process = ProcessEnd { exit: Some(0), signal: None, wall_us: 1_000, cpu_us: 0, max_rss_bytes: 0 };
-    let outcome = Outcome::Completed(ResultSummary { bytes: 0, crc: 0, compute_us: 1_000 });
-    Computed::Ended { outcome, process: Some(process), bytes: 0 }
+fn fast_command_completion() -> AttemptCompletion {
+    let process = ProcessExit { exit_code: Some(0), signal: None, wall_us: 1_000, cpu_us: 0, max_rss_bytes: 0 };
+    let outcome = AttemptOutcome::Completed(ResultSummary { bytes: 0, crc: 0, compute_us: 1_000 });
+    AttemptCompletion::CommandFinished { outcome, process: Some(process), streamed_bytes: 0 }
 }
 
 #[test]
-fn short_commands_wait_for_their_slots_and_are_told_when_they_begin() {
-    let (mut host, effects) = host_of_short_commands();
-    let waiting = |effect: &Effect| match effect {
-        Effect::Start { attempt, waits: true, .. } => Some(attempt.number),
+fn fast_commands_are_dispatched_early_and_announced_on_start() {
+    let (mut harness, effects) = harness_with_fast_commands();
+    let waiting_attempt = |effect: &AgentEffect| match effect {
+        AgentEffect::Start { attempt, waits_for_slot: true, .. } => Some(attempt.number),
         _ => None,
     };
-    let ahead: Vec<u32> = effects.iter().filter_map(waiting).collect();
-    let next = 3 + AHEAD as u32;
-    assert_eq!(ahead, (3..next).collect::<Vec<_>>());
-    assert_eq!(host.agent.running(), 1);
-    let begun = host.on(Event::Begun { attempt: attempt(3) });
-    assert_eq!(begun[0], Effect::Send(ToManager::Started { attempt: attempt(3) }));
-    assert_eq!(begun[1..].iter().filter_map(waiting).collect::<Vec<_>>(), [next]);
+    let awaiting_slot: Vec<u32> = effects.iter().filter_map(waiting_attempt).collect();
+    let next_queued = 3 + MAX_WAITING_PER_SLOT as u32;
+    assert_eq!(awaiting_slot, (3..next_queued).collect::<Vec<_>>());
+    assert_eq!(harness.agent.running_count(), 1);
+    let effects = harness.handle(AgentEvent::AttemptStarted { attempt: attempt(3) });
+    assert_eq!(effects[0], AgentEffect::Send(ToManager::Started { attempt: attempt(3) }));
+    assert_eq!(effects[1..].iter().filter_map(waiting_attempt).collect::<Vec<_>>(), [next_queued]);
 }
 
 #[test]
-fn a_command_that_waits_for_its_slot_can_be_given_back_or_ended_or_go_on_for_another_manager() {
-    let (mut host, _) = host_of_short_commands();
+fn command_awaiting_slot_supports_recall_cancel_and_takeover() {
+    let (mut harness, _) = harness_with_fast_commands();
     let recall = |number| ToAgent::Recall { attempt: attempt(number) };
-    assert_eq!(host.told(recall(4)), [Effect::Withdraw { attempt: attempt(4) }]);
-    let answer = host.on(Event::Withdrawn { attempt: attempt(4), had_waited: true });
-    assert_eq!(answer[0], Effect::Send(ToManager::Recalled { attempt: attempt(4) }));
-    assert_eq!(host.told(recall(5)), [Effect::Withdraw { attempt: attempt(5) }]);
-    let answer = host.on(Event::Withdrawn { attempt: attempt(5), had_waited: false });
-    assert_eq!(answer[0], Effect::Send(ToManager::AlreadyStarted { attempt: attempt(5) }));
-    assert_eq!(host.told(ToAgent::Cancel { attempt: attempt(6) }), [Effect::Stop { attempt: attempt(6) }]);
-    let ended = host.on(Event::Computed { attempt: attempt(6), end: Computed::Cancelled });
-    assert!(matches!(ended[0], Effect::Send(ToManager::Finished { outcome: Outcome::Cancelled, .. })), "{ended:?}");
-    let withdraws = host.on(Event::TakenOver);
-    assert!(withdraws.contains(&Effect::Withdraw { attempt: attempt(7) }), "{withdraws:?}");
-    assert_eq!(host.on(Event::Withdrawn { attempt: attempt(7), had_waited: true }), [], "who took over starts it anew");
-    assert_eq!(host.on(Event::Withdrawn { attempt: attempt(5), had_waited: false }), []);
-    let held = host.agent.held();
-    assert!(held.contains(&(attempt(5), task(5), HeldState::Runs)), "{held:?}");
-    assert!(held.iter().all(|(held, ..)| *held != attempt(7)), "{held:?}");
-    assert_eq!(host.on(Event::Begun { attempt: attempt(5) }), [], "who took over is told what is held");
+    assert_eq!(harness.receive(recall(4)), [AgentEffect::Withdraw { attempt: attempt(4) }]);
+    let effects = harness.handle(AgentEvent::WithdrawReply { attempt: attempt(4), was_withdrawn: true });
+    assert_eq!(effects[0], AgentEffect::Send(ToManager::Recalled { attempt: attempt(4) }));
+    assert_eq!(harness.receive(recall(5)), [AgentEffect::Withdraw { attempt: attempt(5) }]);
+    let effects = harness.handle(AgentEvent::WithdrawReply { attempt: attempt(5), was_withdrawn: false });
+    assert_eq!(effects[0], AgentEffect::Send(ToManager::AlreadyStarted { attempt: attempt(5) }));
+    assert_eq!(harness.receive(ToAgent::Cancel { attempt: attempt(6) }), [AgentEffect::Stop { attempt: attempt(6) }]);
+    let effects =
+        harness.handle(AgentEvent::AttemptFinished { attempt: attempt(6), completion: AttemptCompletion::Cancelled });
+    assert!(
+        matches!(effects[0], AgentEffect::Send(ToManager::Finished { outcome: AttemptOutcome::Cancelled, .. })),
+        "{effects:?}"
+    );
+    let effects = harness.handle(AgentEvent::TakenOver);
+    assert!(effects.contains(&AgentEffect::Withdraw { attempt: attempt(7) }), "{effects:?}");
+    assert_eq!(
+        harness.handle(AgentEvent::WithdrawReply { attempt: attempt(7), was_withdrawn: true }),
+        [],
+        "the new manager reschedules attempt 7"
+    );
+    assert_eq!(harness.handle(AgentEvent::WithdrawReply { attempt: attempt(5), was_withdrawn: false }), []);
+    let held = harness.agent.held_attempts();
+    assert!(held.contains(&(attempt(5), task(5), HeldAttemptState::Running)), "{held:?}");
+    assert!(held.iter().all(|(held_attempt, ..)| *held_attempt != attempt(7)), "{held:?}");
+    assert_eq!(
+        harness.handle(AgentEvent::AttemptStarted { attempt: attempt(5) }),
+        [],
+        "attempt 5 was already reported as held"
+    );
 }
 
 #[test]
-fn cancelled_attempts_are_answered_once_whether_they_run_or_wait() {
-    let mut host = Host::new(1);
-    host.start(1);
-    host.start(2);
+fn cancellation_is_reported_once_for_running_and_queued_attempts() {
+    let mut harness = AgentHarness::new(1);
+    harness.enqueue(1);
+    harness.enqueue(2);
     let cancel = |number| ToAgent::Cancel { attempt: attempt(number) };
     let cancelled = |number| {
-        Effect::Send(ToManager::Finished { attempt: attempt(number), outcome: Outcome::Cancelled, process: None })
+        AgentEffect::Send(ToManager::Finished {
+            attempt: attempt(number),
+            outcome: AttemptOutcome::Cancelled,
+            process: None,
+        })
     };
-    assert_eq!(host.told(cancel(2)), [cancelled(2)]);
-    assert_eq!(host.told(cancel(1)), [Effect::Stop { attempt: attempt(1) }]);
-    assert_eq!(host.on(Event::Computed { attempt: attempt(1), end: Computed::Cancelled }), [cancelled(1)]);
-    assert_eq!(host.told(cancel(1)), []);
+    assert_eq!(harness.receive(cancel(2)), [cancelled(2)]);
+    assert_eq!(harness.receive(cancel(1)), [AgentEffect::Stop { attempt: attempt(1) }]);
+    assert_eq!(
+        harness.handle(AgentEvent::AttemptFinished { attempt: attempt(1), completion: AttemptCompletion::Cancelled }),
+        [cancelled(1)]
+    );
+    assert_eq!(harness.receive(cancel(1)), []);
 }
 
 #[test]
-fn results_are_kept_until_they_are_acknowledged_and_hold_back_new_starts() {
-    let mut host = Host::new(1);
-    host.start(1);
-    host.start(2);
-    assert_eq!(computes(&host.ends(1, MAX_UNACKNOWLEDGED_BYTES as usize)), []);
-    assert_eq!(host.agent.unacknowledged(), 1);
-    assert_eq!(computes(&host.told(ToAgent::Acknowledge { attempt: attempt(1) })), [2]);
-    assert_eq!(host.agent.unacknowledged(), 0);
+fn unacknowledged_results_apply_backpressure() {
+    let mut harness = AgentHarness::new(1);
+    harness.enqueue(1);
+    harness.enqueue(2);
+    assert_eq!(started_attempts(&harness.complete(1, MAX_UNACKNOWLEDGED_BYTES as usize)), []);
+    assert_eq!(harness.agent.unacknowledged_count(), 1);
+    assert_eq!(started_attempts(&harness.receive(ToAgent::Acknowledge { attempt: attempt(1) })), [2]);
+    assert_eq!(harness.agent.unacknowledged_count(), 0);
 }
 
 #[test]
-fn silence_for_the_length_of_the_lease_ends_the_agent() {
-    let mut host = Host::new(1);
+fn agent_exits_when_lease_expires() {
+    let mut harness = AgentHarness::new(1);
     for _ in 0..59 {
-        assert_eq!(host.later(1), []);
+        assert_eq!(harness.tick_after_secs(1), []);
     }
-    assert_eq!(host.later(1), [Effect::Exit(Exit::LeaseOver)]);
+    assert_eq!(harness.tick_after_secs(1), [AgentEffect::Exit(AgentExitReason::LeaseExpired)]);
 }
 
 #[test]
-fn after_its_own_sleep_it_listens_before_it_judges() {
-    let mut host = Host::new(1);
-    assert_eq!(host.later(3_600), []);
-    host.on(Event::Heard { at: host.now });
-    assert_eq!(host.later(1), []);
-    assert_eq!(host.later(3_600), []);
-    assert_eq!(host.later(1), [Effect::Exit(Exit::LeaseOver)]);
+fn lease_check_is_deferred_one_tick_after_suspension() {
+    let mut harness = AgentHarness::new(1);
+    assert_eq!(harness.tick_after_secs(3_600), []);
+    harness.handle(AgentEvent::LeaseRenewed { at: harness.now });
+    assert_eq!(harness.tick_after_secs(1), []);
+    assert_eq!(harness.tick_after_secs(3_600), []);
+    assert_eq!(harness.tick_after_secs(1), [AgentEffect::Exit(AgentExitReason::LeaseExpired)]);
 }
 
 #[test]
-fn a_lease_of_zero_never_ends_by_silence() {
-    let mut host = Host::new(1);
-    host.told(ToAgent::Configure(configure(1, 1, 0)));
+fn zero_lease_lasts_until_connection_closes() {
+    let mut harness = AgentHarness::new(1);
+    harness.receive(ToAgent::Configure(session_config(1, 1, 0)));
     for _ in 0..1_000 {
-        assert_eq!(host.later(1), []);
+        assert_eq!(harness.tick_after_secs(1), []);
     }
-    assert_eq!(host.on(Event::ChannelClosed), [Effect::Exit(Exit::ChannelClosed)]);
+    assert_eq!(harness.handle(AgentEvent::ConnectionClosed), [AgentEffect::Exit(AgentExitReason::ConnectionClosed)]);
 }
 
 #[test]
-fn a_goodbye_waits_for_nothing() {
-    let mut host = Host::new(1);
-    host.start(1);
-    assert_eq!(host.on(Event::Goodbye), [Effect::Exit(Exit::Goodbye)]);
-    assert_eq!(host.ends(1, 1), []);
+fn goodbye_exits_without_waiting_for_attempts() {
+    let mut harness = AgentHarness::new(1);
+    harness.enqueue(1);
+    assert_eq!(harness.handle(AgentEvent::Goodbye), [AgentEffect::Exit(AgentExitReason::Goodbye)]);
+    assert_eq!(harness.complete(1, 1), []);
 }
 
 #[test]
-fn a_task_of_an_unknown_job_is_a_protocol_error() {
-    let stranger = TaskId { job: JobId(9), index: 0 };
-    let effects =
-        Host::new(1).told(ToAgent::Start { attempt: attempt(1), task: stranger, tried: 1, part: Part::OfJob });
-    assert!(matches!(effects[..], [Effect::Exit(Exit::Protocol { .. })]));
+fn task_of_unknown_job_is_protocol_error() {
+    let unknown_task = TaskId { job: JobId(9), index: 0 };
+    let effects = AgentHarness::new(1).receive(ToAgent::Start {
+        attempt: attempt(1),
+        task: unknown_task,
+        attempt_count: 1,
+        payload: TaskPayload::JobKernel,
+    });
+    assert!(matches!(effects[..], [AgentEffect::Exit(AgentExitReason::Protocol { .. })]));
 }
 
 #[test]
-fn a_notice_is_repeated_to_each_new_manager_until_its_attempt_is_acknowledged() {
-    let mut host = Host::new(1);
+fn notice_is_resent_after_takeover_until_attempt_is_acknowledged() {
+    let mut harness = AgentHarness::new(1);
     let message = ToManager::Warning { text: "skipped output".to_owned() };
-    let sent = Effect::Send(message.clone());
-    let is_repeated = |host: &mut Host| {
-        host.on(Event::TakenOver);
-        host.told(ToAgent::Configure(configure(1, 10_000, 60_000))).contains(&sent)
+    let send_notice = AgentEffect::Send(message.clone());
+    let is_resent_after_takeover = |harness: &mut AgentHarness| {
+        harness.handle(AgentEvent::TakenOver);
+        harness.receive(ToAgent::Configure(session_config(1, HEARTBEAT_MS, LEASE_MS))).contains(&send_notice)
     };
-    host.start(1);
-    assert!(host.on(Event::Notice { attempt: attempt(1), message }).contains(&sent));
-    assert!(is_repeated(&mut host));
-    host.ends(1, 0);
-    assert!(is_repeated(&mut host));
-    host.told(ToAgent::Acknowledge { attempt: attempt(1) });
-    assert!(!is_repeated(&mut host));
+    harness.enqueue(1);
+    assert!(harness.handle(AgentEvent::Notice { attempt: attempt(1), message }).contains(&send_notice));
+    assert!(is_resent_after_takeover(&mut harness));
+    harness.complete(1, 0);
+    assert!(is_resent_after_takeover(&mut harness));
+    harness.receive(ToAgent::Acknowledge { attempt: attempt(1) });
+    assert!(!is_resent_after_takeover(&mut harness));
 }
 
 #[test]
-fn kept_files_are_reported_again_when_their_attempt_is_adopted() {
-    let mut host = Host::new(1);
+fn retained_files_notice_is_resent_on_adoption() {
+    let mut harness = AgentHarness::new(1);
     let attempt = attempt(1);
     let task = task(1);
-    let message = ToManager::Kept(KeptFiles { attempt, task, files: 1, bytes: 1, example: "log".to_owned() });
-    host.start(1);
-    host.on(Event::Notice { attempt, message: message.clone() });
-    host.ends(1, 0);
-    host.on(Event::TakenOver);
-    assert_eq!(host.told(ToAgent::Adopt { attempt, task, have: 0 })[0], Effect::Send(message));
+    let message =
+        ToManager::FilesRetained(RetainedFiles { attempt, task, files: 1, bytes: 1, largest_path: "log".to_owned() });
+    harness.enqueue(1);
+    harness.handle(AgentEvent::Notice { attempt, message: message.clone() });
+    harness.complete(1, 0);
+    harness.handle(AgentEvent::TakenOver);
+    assert_eq!(harness.receive(ToAgent::Adopt { attempt, task, received_bytes: 0 })[0], AgentEffect::Send(message));
 }

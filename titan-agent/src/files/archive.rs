@@ -1,4 +1,6 @@
-//! Directory trees as a stream of records: a task's outputs, a checkpoint, kept files, or Python packages.
+//! Serializes directory trees as a stream of records, and unpacks such streams.
+//!
+//! The format is used for task outputs, checkpoints, retained files and Python packages.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -8,61 +10,64 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::LazyLock;
 
 use titan_collections::SortedSet;
-use titan_proto::capture::{Channel, Splitter, header};
+use titan_proto::capture::{CaptureChannel, RecordSplitter, encode_header};
 use titan_proto::files::{
-    Content, DEFAULT_MODES, EXACT_MODE, Entry, EntryKind, EntryReader, UNCHANGED_DIRECTORY, encode_entry, parents,
-    relative_target, stays_inside,
+    ContentSource, DEFAULT_MODES, EXACT_MODE_FLAG, FileEntry, FileEntryDecoder, FileEntryKind, UNCHANGED_DIR_FLAG,
+    encode_entry, is_safe_symlink, parent_dirs, relative_target,
 };
 
-use super::place::path;
+use super::materialize::as_path;
 
-/// Permissions that this machine withholds from new files, including those that tasks make (umask).
-pub static UMASK: LazyLock<u32> = LazyLock::new(|| titan_platform::fs::umask().unwrap_or(USUAL_MASK));
-/// Mask that is assumed where the system doesn't tell it.
-const USUAL_MASK: u32 = 0o022;
-/// Number of bytes read at once.
-const READ_BYTES: usize = 32 << 10;
+/// The umask of this process, which tasks inherit.
+pub static UMASK: LazyLock<u32> = LazyLock::new(|| titan_platform::fs::umask().unwrap_or(DEFAULT_UMASK));
+/// The umask to assume if the real one cannot be read.
+const DEFAULT_UMASK: u32 = 0o022;
+const READ_BUFFER_BYTES: usize = 32 << 10;
 
-/// Receives the records of an archive. An error stops the packing.
-pub type Records<'r> = &'r mut dyn FnMut(Channel, &[u8]) -> io::Result<()>;
+/// A callback that receives the records of an archive. Returning an error aborts packing.
+pub type RecordSink<'r> = &'r mut dyn FnMut(CaptureChannel, &[u8]) -> io::Result<()>;
 
-/// Adds the path `place` below `root` and everything below it to `found`. A path that does not exist adds nothing.
+/// Adds `rel_path` and all of its descendants to `paths`. All paths are relative to `root`. Adds nothing if `rel_path`
+/// does not exist.
 ///
 /// # Errors
-/// A directory cannot be read.
-pub fn list(root: &Path, place: &[u8], found: &mut SortedSet<Vec<u8>>) -> io::Result<()> {
-    let mut places = vec![place.to_vec()];
-    while let Some(place) = places.pop() {
-        match fs::symlink_metadata(root.join(path(&place))) {
-            Ok(metadata) if metadata.is_dir() => places.extend(children(root, &place)?),
+/// Fails if a directory cannot be read.
+pub fn list_recursive(root: &Path, rel_path: &[u8], paths: &mut SortedSet<Vec<u8>>) -> io::Result<()> {
+    let mut stack = vec![rel_path.to_vec()];
+    while let Some(rel_path) = stack.pop() {
+        match fs::symlink_metadata(root.join(as_path(&rel_path))) {
+            Ok(metadata) if metadata.is_dir() => stack.extend(list_dir(root, &rel_path)?),
             Ok(_) => {}
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            Err(error) => return Err(named(&place, &error)),
+            Err(error) => return Err(error_with_path(&rel_path, &error)),
         }
-        found.extend(Some(place).filter(|place| !place.is_empty()));
+        paths.extend(Some(rel_path).filter(|rel_path| !rel_path.is_empty()));
     }
     Ok(())
 }
 
-/// Returns the paths of the entries of a directory below `root`.
-pub(super) fn children(root: &Path, place: &[u8]) -> io::Result<Vec<Vec<u8>>> {
-    let read =
-        || fs::read_dir(root.join(path(place)))?.map(|entry| Ok(join(place, entry?.file_name().as_bytes()))).collect();
-    match read() {
+/// Returns the paths of a directory's entries, relative to `root`. A missing directory counts as empty.
+pub(super) fn list_dir(root: &Path, rel_path: &[u8]) -> io::Result<Vec<Vec<u8>>> {
+    let read_entries = || {
+        fs::read_dir(root.join(as_path(rel_path)))?
+            .map(|entry| Ok(join_path(rel_path, entry?.file_name().as_bytes())))
+            .collect()
+    };
+    match read_entries() {
         Err::<_, io::Error>(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        children => children.map_err(|error| named(place, &error)),
+        result => result.map_err(|error| error_with_path(rel_path, &error)),
     }
 }
 
-pub(super) fn join(directory: &[u8], name: &[u8]) -> Vec<u8> {
-    if directory.is_empty() { name.to_vec() } else { [directory, b"/", name].concat() }
+pub(super) fn join_path(dir: &[u8], name: &[u8]) -> Vec<u8> {
+    if dir.is_empty() { name.to_vec() } else { [dir, b"/", name].concat() }
 }
 
-fn named(place: &[u8], error: &io::Error) -> io::Error {
-    io::Error::new(error.kind(), format!("{}: {error}", path(place).display()))
+fn error_with_path(rel_path: &[u8], error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("{}: {error}", as_path(rel_path).display()))
 }
 
-/// Resolves the `..` in an absolute path without following symlinks.
+/// Resolves the `..` components of an absolute path without following symlinks.
 pub fn normalize(path: &Path) -> PathBuf {
     let mut normalized = PathBuf::new();
     for component in path.components() {
@@ -74,239 +79,268 @@ pub fn normalize(path: &Path) -> PathBuf {
     normalized
 }
 
-/// Returns a relative target for a symlink below `root`, or `None` if it points outside.
-pub fn inner_target(root: &Path, place: &[u8], target: &Path) -> Option<Vec<u8>> {
-    if stays_inside(place, target.as_os_str().as_bytes()) {
+/// Converts the `target` of the symlink at `rel_path` to a relative target. Returns `None` if it points outside `root`.
+pub fn relative_symlink_target(root: &Path, rel_path: &[u8], target: &Path) -> Option<Vec<u8>> {
+    if is_safe_symlink(rel_path, target.as_os_str().as_bytes()) {
         return Some(target.as_os_str().as_bytes().to_vec());
     }
-    let resolved = normalize(&root.join(path(place)).parent()?.join(target));
-    let below =
+    let resolved = normalize(&root.join(as_path(rel_path)).parent()?.join(target));
+    let path_in_root =
         resolved.strip_prefix(root).ok().or_else(|| resolved.strip_prefix(fs::canonicalize(root).ok()?).ok())?;
-    Some(relative_target(place, below.as_os_str().as_bytes()))
+    Some(relative_target(rel_path, path_in_root.as_os_str().as_bytes()))
 }
 
-/// Reason why a path cannot be packed.
+/// The reason why a path cannot be added to an archive.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Obstacle {
+pub(crate) enum ArchiveEntryError {
     #[error("it is not a regular file, a directory or a symlink")]
     SpecialFile,
     #[error("it is a symlink to {target}, outside the task directory")]
-    OutsideLink { target: PathBuf },
+    EscapingSymlink { target: PathBuf },
     #[error(transparent)]
     Unreadable(io::Error),
 }
 
-/// Finds the obstacles that a path's metadata shows.
-pub(crate) fn obstacle(root: &Path, place: &[u8]) -> Option<Obstacle> {
-    let kind = fs::symlink_metadata(root.join(path(place))).ok()?.file_type();
-    if !kind.is_symlink() {
-        return (!kind.is_dir() && !kind.is_file()).then_some(Obstacle::SpecialFile);
+/// Returns the reason why a path cannot be packed, if any. Checks only the metadata, so it does not detect unreadable
+/// files.
+pub(crate) fn find_entry_error(root: &Path, rel_path: &[u8]) -> Option<ArchiveEntryError> {
+    let file_type = fs::symlink_metadata(root.join(as_path(rel_path))).ok()?.file_type();
+    if !file_type.is_symlink() {
+        return (!file_type.is_dir() && !file_type.is_file()).then_some(ArchiveEntryError::SpecialFile);
     }
-    let target = fs::read_link(root.join(path(place))).ok()?;
-    inner_target(root, place, &target).is_none().then_some(Obstacle::OutsideLink { target })
+    let target = fs::read_link(root.join(as_path(rel_path))).ok()?;
+    relative_symlink_target(root, rel_path, &target).is_none().then_some(ArchiveEntryError::EscapingSymlink { target })
 }
 
-/// Packs one path, without what is below it. Symlinks become relative; a path with an obstacle is left out.
-/// `given` is the input at the path. Its mode is packed if, and only if, the path still has it.
+/// Packs a single path, without its descendants. Symlink targets are made relative. Special files and symlinks that
+/// point outside `root` are skipped.
+///
+/// `input` is the task input at the same path, if any. The receiver compares the packed mode with the input's mode to
+/// detect a change, so they are equal if and only if the file still has that mode.
 ///
 /// # Errors
-/// The path cannot be read, or `records` fails.
-pub fn pack(
+/// Fails if the path cannot be read or `sink` returns an error.
+pub fn pack_entry(
     root: &Path,
-    place: &[u8],
-    content: Content,
-    given: Option<&Entry>,
-    records: Records<'_>,
+    rel_path: &[u8],
+    content: ContentSource,
+    input: Option<&FileEntry>,
+    sink: RecordSink<'_>,
 ) -> io::Result<()> {
-    let source = root.join(path(place));
-    let cannot = |error| named(place, &error);
-    let mut metadata = fs::symlink_metadata(&source).map_err(cannot)?;
-    let is_unchanged_directory = metadata.is_dir() && content == Content::FollowsUnchanged;
+    let source = root.join(as_path(rel_path));
+    let with_context = |error| error_with_path(rel_path, &error);
+    let mut metadata = fs::symlink_metadata(&source).map_err(with_context)?;
+    let is_unchanged_dir = metadata.is_dir() && content == ContentSource::InlineUnchanged;
     let mut file = None;
     let kind = if metadata.is_dir() {
-        EntryKind::Folder
+        FileEntryKind::Directory
     } else if metadata.is_symlink() {
-        let Some(target) = inner_target(root, place, &fs::read_link(&source).map_err(cannot)?) else { return Ok(()) };
-        EntryKind::Link { target }
+        let Some(target) = relative_symlink_target(root, rel_path, &fs::read_link(&source).map_err(with_context)?)
+        else {
+            return Ok(());
+        };
+        FileEntryKind::Symlink { target }
     } else if metadata.is_file() {
         let flags = rustix::fs::OFlags::NOFOLLOW.bits().cast_signed();
-        let opened = OpenOptions::new().read(true).custom_flags(flags).open(&source).map_err(cannot)?;
-        metadata = opened.metadata().map_err(cannot)?;
-        file = Some(opened.take(metadata.len()));
-        EntryKind::File { bytes: metadata.len(), content }
+        let source_file = OpenOptions::new().read(true).custom_flags(flags).open(&source).map_err(with_context)?;
+        metadata = source_file.metadata().map_err(with_context)?;
+        file = Some(source_file.take(metadata.len()));
+        FileEntryKind::File { bytes: metadata.len(), content }
     } else {
         return Ok(());
     };
     let mtime_ns = metadata.mtime().saturating_mul(1_000_000_000).saturating_add(metadata.mtime_nsec());
-    // A directory inherits the setgid bit, which says nothing about the mode that a program asked for.
-    let bits = if kind == EntryKind::Folder { 0o777 } else { 0o7777 };
-    let actual = metadata.mode() & bits;
-    let asked = asked_mode(actual, *UMASK);
-    let is_exact = DEFAULT_MODES.contains(&actual) && actual & *UMASK != 0 && !metadata.is_symlink();
-    let mode = match given {
-        Some(_) if is_unchanged_directory => actual | UNCHANGED_DIRECTORY,
-        _ if is_exact => actual | EXACT_MODE,
-        Some(given) if [actual, asked].contains(&(given.mode & bits)) => actual,
-        _ => asked,
+    // Ignore a directory's special bits: setgid is inherited from the parent, so the program did not request it.
+    let mode_mask = if kind == FileEntryKind::Directory { 0o777 } else { 0o7777 };
+    let actual_mode = metadata.mode() & mode_mask;
+    let requested_mode = infer_requested_mode(actual_mode, *UMASK);
+    let is_exact = DEFAULT_MODES.contains(&actual_mode) && actual_mode & *UMASK != 0 && !metadata.is_symlink();
+    let mode = match input {
+        Some(_) if is_unchanged_dir => actual_mode | UNCHANGED_DIR_FLAG,
+        _ if is_exact => actual_mode | EXACT_MODE_FLAG,
+        Some(input) if [actual_mode, requested_mode].contains(&(input.mode & mode_mask)) => actual_mode,
+        _ => requested_mode,
     };
-    let entry = Entry { place: place.to_vec(), mode, mtime_ns, kind };
-    let encoded = encode_entry(&entry).filter(|_| entry.problem().is_none());
-    records(Channel::Entry, &encoded.ok_or_else(|| cannot(io::Error::other("the path is too long")))?)?;
+    let entry = FileEntry { path: rel_path.to_vec(), mode, mtime_ns, kind };
+    let encoded = encode_entry(&entry).filter(|_| entry.validation_error().is_none());
+    sink(CaptureChannel::Entry, &encoded.ok_or_else(|| with_context(io::Error::other("the path is too long")))?)?;
     let Some(mut file) = file else { return Ok(()) };
-    let mut buffer = vec![0; READ_BYTES];
+    let mut buffer = vec![0; READ_BUFFER_BYTES];
     while file.limit() > 0 {
         match file.read(&mut buffer) {
-            Ok(0) => return Err(cannot(io::Error::other("the file was truncated during the transfer"))),
-            Ok(length) => records(Channel::Content, &buffer[..length])?,
+            Ok(0) => return Err(with_context(io::Error::other("the file was truncated during the transfer"))),
+            Ok(len) => sink(CaptureChannel::Content, &buffer[..len])?,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(cannot(error)),
+            Err(error) => return Err(with_context(error)),
         }
     }
     Ok(())
 }
 
-/// Packs an entry that no content follows.
-pub(crate) fn pack_annotation(entry: &Entry, records: Records<'_>) -> io::Result<()> {
-    encode_entry(entry).map_or(Ok(()), |encoded| records(Channel::Entry, &encoded))
+/// Packs an annotation, which is an entry without content, such as a removal.
+pub(crate) fn pack_annotation(entry: &FileEntry, sink: RecordSink<'_>) -> io::Result<()> {
+    encode_entry(entry).map_or(Ok(()), |encoded| sink(CaptureChannel::Entry, &encoded))
 }
 
-/// Packs everything below `root`, and passes the archive to `write` in parts.
+/// Packs the entire tree below `root`, and passes the archive to `write` in chunks.
 ///
 /// # Errors
-/// A file cannot be read, or `write` fails.
+/// Fails if a file cannot be read or `write` returns an error.
 pub fn pack_all(root: &Path, write: &mut dyn FnMut(Vec<u8>) -> io::Result<()>) -> io::Result<()> {
-    let mut places = SortedSet::new();
-    list(root, b"", &mut places)?;
-    let mut records = |channel, bytes: &[u8]| write([&header(channel, bytes.len() as u32)[..], bytes].concat());
-    places.iter().try_for_each(|place| pack(root, place, Content::Follows, None, &mut records))
+    let mut paths = SortedSet::new();
+    list_recursive(root, b"", &mut paths)?;
+    let mut sink = |channel, bytes: &[u8]| write([&encode_header(channel, bytes.len() as u32)[..], bytes].concat());
+    paths.iter().try_for_each(|rel_path| pack_entry(root, rel_path, ContentSource::Inline, None, &mut sink))
 }
 
-/// Unpacks an archive as it arrives. Its sender is not trusted: nothing is written outside the directory, or through a symlink.
+/// Unpacks an archive incrementally.
+///
+/// The archive is untrusted, so the unpacker never writes outside its root directory or through a symlink.
 #[derive(Debug)]
-pub struct Unpacker {
+pub struct ArchiveUnpacker {
     root: PathBuf,
-    /// The only paths that the archive may have, with what is below them.
-    only: Option<Vec<Vec<u8>>>,
-    splitter: Splitter,
-    entries: EntryReader,
-    /// The file that is being written, and the number of bytes that it still lacks.
-    open: Option<(File, Entry, u64)>,
-    /// Number of files that were added.
-    pub files: u64,
-    /// Their total size.
-    pub bytes: u64,
+    /// If set, the archive may contain only these paths and their descendants.
+    allowed_paths: Option<Vec<Vec<u8>>>,
+    splitter: RecordSplitter,
+    decoder: FileEntryDecoder,
+    /// The file that is being written, its entry, and the number of bytes that remain to be written.
+    current_file: Option<(File, FileEntry, u64)>,
+    /// Number of files and symlinks created.
+    pub file_count: u64,
+    /// Total size of the unpacked files.
+    pub total_bytes: u64,
 }
 
-impl Unpacker {
-    /// Starts to unpack into an existing directory. Files of the same name are replaced.
+impl ArchiveUnpacker {
+    /// Creates an unpacker that writes to the existing directory `root`, replacing files of the same name.
     pub fn new(root: &Path) -> Self {
-        let (splitter, entries) = Default::default();
-        Self { root: root.to_owned(), only: None, splitter, entries, open: None, files: 0, bytes: 0 }
+        let (splitter, decoder) = Default::default();
+        Self {
+            root: root.to_owned(),
+            allowed_paths: None,
+            splitter,
+            decoder,
+            current_file: None,
+            file_count: 0,
+            total_bytes: 0,
+        }
     }
 
-    /// Refuses everything outside these paths.
-    pub(crate) fn only(self, places: Vec<Vec<u8>>) -> Self {
-        Self { only: Some(places), ..self }
+    /// Rejects any entry that is not at or below one of `paths`.
+    pub(crate) fn with_allowed_paths(self, paths: Vec<Vec<u8>>) -> Self {
+        Self { allowed_paths: Some(paths), ..self }
     }
 
-    /// Unpacks the next part of the archive. Records of stdout and stderr are skipped.
+    /// Unpacks the next chunk of the archive. Ignores stdout and stderr records.
     ///
     /// # Errors
-    /// The archive is malformed, or a file cannot be written.
-    pub fn push(&mut self, part: &[u8]) -> io::Result<()> {
+    /// Fails if the archive is malformed or a file cannot be written.
+    pub fn push(&mut self, chunk: &[u8]) -> io::Result<()> {
         let mut splitter = std::mem::take(&mut self.splitter);
         let mut result = Ok(());
-        let split = splitter.push(part, |channel, bytes| {
+        let split_result = splitter.push(chunk, |channel, bytes| {
             if result.is_ok() {
-                result = self.take(channel, bytes);
+                result = self.handle_record(channel, bytes);
             }
         });
         self.splitter = splitter;
-        result.and(split.map_err(io::Error::other))
+        result.and(split_result.map_err(io::Error::other))
     }
 
-    /// Unpacks a whole archive.
+    /// Reads and unpacks a complete archive.
     ///
     /// # Errors
-    /// As for [`Self::push`] and [`Self::finish`].
-    pub fn read_all(&mut self, mut archive: impl Read) -> io::Result<()> {
-        let mut buffer = vec![0; 8 * READ_BYTES];
+    /// See [`Self::push`] and [`Self::finish`].
+    pub fn unpack_all(&mut self, mut archive: impl Read) -> io::Result<()> {
+        let mut buffer = vec![0; 8 * READ_BUFFER_BYTES];
         loop {
             match archive.read(&mut buffer)? {
                 0 => return self.finish(),
-                length => self.push(&buffer[..length])?,
+                len => self.push(&buffer[..len])?,
             }
         }
     }
 
-    /// Completes the last file.
+    /// Finishes the current file by setting its modification time.
     ///
     /// # Errors
-    /// The archive ends in the middle of a file.
+    /// Fails if the archive ends in the middle of a file.
     pub fn finish(&mut self) -> io::Result<()> {
-        match self.open.take() {
+        match self.current_file.take() {
             Some((file, entry, 0)) => file.set_modified(entry.modified()),
-            Some((_, entry, _)) => Err(named(&entry.place, &io::Error::other("the file is incomplete"))),
+            Some((_, entry, _)) => Err(error_with_path(&entry.path, &io::Error::other("the file is incomplete"))),
             None => Ok(()),
         }
     }
 
-    fn take(&mut self, channel: Channel, bytes: &[u8]) -> io::Result<()> {
-        match (channel, &mut self.open) {
-            (Channel::Stdout | Channel::Stderr, _) => Ok(()),
-            (Channel::Content, Some((file, entry, left))) if bytes.len() as u64 <= *left => {
-                *left -= bytes.len() as u64;
-                self.bytes += bytes.len() as u64;
-                file.write_all(bytes).map_err(|error| named(&entry.place, &error))
+    fn handle_record(&mut self, channel: CaptureChannel, bytes: &[u8]) -> io::Result<()> {
+        match (channel, &mut self.current_file) {
+            (CaptureChannel::Stdout | CaptureChannel::Stderr, _) => Ok(()),
+            (CaptureChannel::Content, Some((file, entry, remaining_bytes)))
+                if bytes.len() as u64 <= *remaining_bytes =>
+            {
+                *remaining_bytes -= bytes.len() as u64;
+                self.total_bytes += bytes.len() as u64;
+                file.write_all(bytes).map_err(|error| error_with_path(&entry.path, &error))
             }
-            (Channel::Content, _) => Err(io::Error::other("the archive has more data than its files")),
-            (Channel::Entry, _) => self.entries.push(bytes).map_err(io::Error::other)?.iter().try_for_each(|entry| {
-                self.finish()?;
-                self.create(entry).map_err(|error| named(&entry.place, &error))
-            }),
+            (CaptureChannel::Content, _) => Err(io::Error::other("the archive has more data than its files")),
+            (CaptureChannel::Entry, _) => {
+                self.decoder.push(bytes).map_err(io::Error::other)?.iter().try_for_each(|entry| {
+                    self.finish()?;
+                    self.create_entry(entry).map_err(|error| error_with_path(&entry.path, &error))
+                })
+            }
         }
     }
 
-    fn create(&mut self, entry: &Entry) -> io::Result<()> {
+    fn create_entry(&mut self, entry: &FileEntry) -> io::Result<()> {
         if entry.is_annotation() {
             return Ok(());
         }
-        entry.problem().map_or(Ok(()), |problem| Err(io::Error::other(problem)))?;
-        let has_entry = |place: &Vec<u8>| parents(&entry.place).chain([&entry.place[..]]).any(|above| above == place);
-        if self.only.as_ref().is_some_and(|only| !only.iter().any(has_entry)) {
+        entry.validation_error().map_or(Ok(()), |message| Err(io::Error::other(message)))?;
+        let contains_entry =
+            |rel_path: &Vec<u8>| parent_dirs(&entry.path).chain([&entry.path[..]]).any(|ancestor| ancestor == rel_path);
+        if self.allowed_paths.as_ref().is_some_and(|allowed_paths| !allowed_paths.iter().any(contains_entry)) {
             return Err(io::Error::other("the archive must not contain this path"));
         }
-        let create_directory = |place: &[u8], mode: u32| {
-            let directory = self.root.join(path(place));
-            match fs::symlink_metadata(&directory) {
+        let create_dir = |rel_path: &[u8], mode: u32| {
+            let dir = self.root.join(as_path(rel_path));
+            match fs::symlink_metadata(&dir) {
                 Ok(metadata) if metadata.is_dir() => Ok(()),
-                _ => DirBuilder::new().mode(mode & 0o777 | 0o700).create(directory),
+                _ => DirBuilder::new().mode(mode & 0o777 | 0o700).create(dir),
             }
         };
-        parents(&entry.place).try_for_each(|parent| create_directory(parent, 0o777))?;
-        let target = self.root.join(path(&entry.place));
-        if entry.kind != EntryKind::Folder {
-            match target.symlink_metadata().and_then(|old| fs::remove_file(&target).map(|()| old)) {
-                Ok(old) => self.bytes = self.bytes.saturating_sub(if old.is_file() { old.len() } else { 0 }),
-                Err(_) => self.files += 1,
+        parent_dirs(&entry.path).try_for_each(|parent| create_dir(parent, 0o777))?;
+        let dest = self.root.join(as_path(&entry.path));
+        if entry.kind != FileEntryKind::Directory {
+            match dest.symlink_metadata().and_then(|old_metadata| fs::remove_file(&dest).map(|()| old_metadata)) {
+                Ok(old_metadata) => {
+                    self.total_bytes =
+                        self.total_bytes.saturating_sub(if old_metadata.is_file() { old_metadata.len() } else { 0 });
+                }
+                Err(_) => self.file_count += 1,
             }
         }
         match &entry.kind {
-            EntryKind::Folder => create_directory(&entry.place, entry.mode),
-            EntryKind::Link { target: to } => symlink(std::ffi::OsString::from_vec(to.clone()), target),
-            EntryKind::File { bytes, .. } => {
-                let file = OpenOptions::new().write(true).create_new(true).mode(entry.mode & 0o777).open(target)?;
-                self.open = Some((file, entry.clone(), *bytes));
+            FileEntryKind::Directory => create_dir(&entry.path, entry.mode),
+            FileEntryKind::Symlink { target: link_target } => {
+                symlink(std::ffi::OsString::from_vec(link_target.clone()), dest)
+            }
+            FileEntryKind::File { bytes, .. } => {
+                let file = OpenOptions::new().write(true).create_new(true).mode(entry.mode & 0o777).open(dest)?;
+                self.current_file = Some((file, entry.clone(), *bytes));
                 Ok(())
             }
         }
     }
 }
 
-/// Returns the permissions that a program asked for, as far as can be told. If the mask explains what a file lacks, the program asked for
-/// all permissions, and another mask may apply where the file goes. Permissions that a program chose itself stay as they are.
-fn asked_mode(mode: u32, mask: u32) -> u32 {
-    DEFAULT_MODES.into_iter().find(|all| all & !mask == mode).unwrap_or(mode)
+/// Infers the mode that a program requested when it created a file.
+///
+/// If `mode` equals a default mode (0o666 or 0o777) with `umask` applied, returns that default mode, so that the
+/// receiver can apply its own umask. Any other mode was chosen explicitly and is returned unchanged.
+fn infer_requested_mode(mode: u32, umask: u32) -> u32 {
+    DEFAULT_MODES.into_iter().find(|default_mode| default_mode & !umask == mode).unwrap_or(mode)
 }
 
 #[cfg(test)]

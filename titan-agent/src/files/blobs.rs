@@ -1,6 +1,8 @@
-//! Contents that are kept on this host, each under its hash. Each is there as a whole or not at all. When there are too many
-//! bytes, the least recently used contents go first, but none that is in use here or that another agent used a moment ago.
-//! They are spread over 256 folders, since file systems get slow where one folder has a hundred thousand files.
+//! A content-addressed store for the blobs that the agent has downloaded.
+//!
+//! Blobs are committed atomically. When the store exceeds its size limit, it evicts the least recently used blobs,
+//! except those that this agent needs or that another agent used recently. Blobs are sharded over 256 subdirectories,
+//! because file systems slow down when one directory holds around 100,000 files.
 
 use std::fs::{self, DirEntry, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -12,321 +14,344 @@ use std::time::{Duration, SystemTime};
 use sha2::{Digest, Sha256};
 use titan_collections::SortedSet;
 use titan_platform::machine;
-use titan_platform::{Medium, executable};
+use titan_platform::{StorageMedium, executable};
 use titan_proto::files::BlobId;
 
 use crate::cache::{age, wall_clock};
-use crate::own_folder;
+use crate::private_dir;
 
-/// Number of bytes read at once.
-const READ_BYTES: usize = 256 << 10;
-/// Time after a use in which another agent may be about to use a content.
-const RECENT_SPAN: Duration = Duration::from_secs(600);
-/// Time between two marks of a content that is used all the time: well within the time for which other agents leave it alone.
-const MARK_SPAN: Duration = Duration::from_secs(60);
-/// Age at which a half-written content belongs to nobody any more.
-const ABANDONED_SPAN: Duration = Duration::from_secs(24 * 3_600);
+const READ_BUFFER_BYTES: usize = 256 << 10;
+/// How long a blob is protected from eviction after another agent used it, since that agent may still need it.
+const EVICTION_GRACE_PERIOD: Duration = Duration::from_secs(600);
+/// Minimum interval between updates of a blob's last-use time. Must be well below [`EVICTION_GRACE_PERIOD`].
+const TOUCH_INTERVAL: Duration = Duration::from_secs(60);
+/// Age at which a partial blob is considered abandoned.
+const ABANDONED_AGE: Duration = Duration::from_secs(24 * 3_600);
 
-/// Prefix of the folders of half-written contents.
-const INCOMING: &str = ".incoming-";
+/// Name prefix of the directories that hold partial blobs.
+const INCOMING_DIR_PREFIX: &str = ".incoming-";
 
-/// The folder of contents.
+/// A directory of blobs, each named after its hash. Several agents may share it.
 #[derive(Debug)]
-pub(super) struct Store {
-    pub(super) folder: PathBuf,
-    /// Folder for contents that this agent is still writing. It goes with the agent.
-    incoming: PathBuf,
+pub(super) struct BlobStore {
+    pub(super) dir: PathBuf,
+    /// The directory for this agent's partial blobs. It is removed when the agent exits.
+    incoming_dir: PathBuf,
     max_bytes: u64,
-    /// Size of all contents in bytes, as far as this agent knows. It is measured when the first one is added.
-    bytes: Option<u64>,
-    /// Size at which blobs are evicted next. It exceeds the limit while the blobs in use do.
-    evicts_at_bytes: u64,
-    /// Contents that this agent has found to be whole.
-    verified: SortedSet<BlobId>,
+    /// Estimated size of all blobs, or `None` until the first commit measures it.
+    total_bytes: Option<u64>,
+    /// Size that triggers the next eviction. It exceeds `max_bytes` if the last eviction freed too little space.
+    eviction_threshold_bytes: u64,
+    /// The blobs whose integrity this agent has verified.
+    verified_blobs: SortedSet<BlobId>,
 }
 
-/// Returns the folder for contents beside the agent's own file, if that file's folder is ours alone.
-fn beside() -> Option<PathBuf> {
-    let file = executable::path().ok()?;
-    file.parent().filter(|folder| own_folder::is_ours(folder)).map(|folder| folder.join("blobs"))
+/// Returns the store directory next to the agent's executable, or `None` if the executable's directory is not private
+/// to this user.
+fn persistent_dir() -> Option<PathBuf> {
+    let agent_path = executable::path().ok()?;
+    agent_path.parent().filter(|dir| private_dir::is_private(dir)).map(|dir| dir.join("blobs"))
 }
 
-/// Lists the folders where contents may lie, the best first: beside the agent's own file, where later batches find them, then
-/// below the `scratch` folders, which go with the agent. Folders in memory come last.
-pub(super) fn places(scratch: Vec<PathBuf>) -> Vec<PathBuf> {
-    let is_memory = |folder: &PathBuf| folder.parent().map(titan_platform::fs::medium) == Some(Medium::Memory);
-    let (memory, disks): (Vec<_>, Vec<_>) = scratch.into_iter().partition(is_memory);
-    beside().into_iter().chain(disks.into_iter().chain(memory).map(|folder| folder.join("blobs"))).collect()
+/// Returns the possible store directories in order of preference.
+///
+/// The directory next to the agent's executable comes first, because later batches can reuse it. The scratch
+/// directories follow; they are deleted when the agent exits. Those on memory-backed file systems come last.
+pub(super) fn candidate_dirs(scratch_dirs: Vec<PathBuf>) -> Vec<PathBuf> {
+    let is_in_memory =
+        |dir: &PathBuf| dir.parent().map(titan_platform::fs::storage_medium) == Some(StorageMedium::Memory);
+    let (memory_dirs, disk_dirs): (Vec<_>, Vec<_>) = scratch_dirs.into_iter().partition(is_in_memory);
+    persistent_dir().into_iter().chain(disk_dirs.into_iter().chain(memory_dirs).map(|dir| dir.join("blobs"))).collect()
 }
 
-/// Makes the name of the agent's folder for half-written contents. It contains the host, since several hosts may share the store.
-fn incoming_name(agent: u32) -> String {
+/// Returns the name of an agent's directory for partial blobs. The name includes the hostname, because several hosts
+/// may share a store.
+fn incoming_dir_name(agent_pid: u32) -> String {
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    format!("{INCOMING}{host}-{agent}")
+    format!("{INCOMING_DIR_PREFIX}{host}-{agent_pid}")
 }
 
-/// Removes half-written contents of an agent that has ended. `agent` is its process ID.
-pub(crate) fn clean_up(agent: u32) {
-    if let Some(folder) = beside() {
-        let _ = fs::remove_dir_all(folder.join(incoming_name(agent)));
+/// Removes the partial blobs of an agent that has exited.
+pub(crate) fn remove_partial_blobs(agent_pid: u32) {
+    if let Some(dir) = persistent_dir() {
+        let _ = fs::remove_dir_all(dir.join(incoming_dir_name(agent_pid)));
     }
 }
 
-/// A content that is being written.
+/// A blob that is still being written. Dropping it without a commit deletes its file.
 #[derive(Debug)]
-pub(super) struct Incoming {
+pub(super) struct PartialBlob {
     id: BlobId,
     path: PathBuf,
     file: File,
-    hash: Sha256,
-    bytes: u64,
-    is_kept: bool,
+    hasher: Sha256,
+    written_bytes: u64,
+    is_committed: bool,
 }
 
-impl Store {
-    /// Opens the store in that folder. The folder and its parent are made if they aren't there, and must be this user's alone.
-    pub(super) fn open(folder: PathBuf, max_bytes: u64) -> io::Result<Self> {
-        let incoming = folder.join(incoming_name(std::process::id()));
-        let store =
-            Self { folder, incoming, max_bytes, bytes: None, evicts_at_bytes: max_bytes, verified: SortedSet::new() };
-        store.make_folders()?;
-        let is_abandoned = |entry: &DirEntry| entry.metadata().is_ok_and(|data| age(&data) > ABANDONED_SPAN);
-        // These folders belong to agents whose watchers have died too.
-        for folder in fs::read_dir(&store.folder)?.flatten() {
-            let is_incoming = folder.file_name().as_encoded_bytes().starts_with(INCOMING.as_bytes());
-            if is_incoming && is_abandoned(&folder) {
-                let files = fs::read_dir(folder.path()).into_iter().flatten().flatten();
+impl BlobStore {
+    /// Opens the store in `dir`, creating the directory and its parent if needed. Both must be private to this user.
+    pub(super) fn open(dir: PathBuf, max_bytes: u64) -> io::Result<Self> {
+        let incoming_dir = dir.join(incoming_dir_name(std::process::id()));
+        let store = Self {
+            dir,
+            incoming_dir,
+            max_bytes,
+            total_bytes: None,
+            eviction_threshold_bytes: max_bytes,
+            verified_blobs: SortedSet::new(),
+        };
+        store.create_dirs()?;
+        let is_abandoned = |entry: &DirEntry| entry.metadata().is_ok_and(|metadata| age(&metadata) > ABANDONED_AGE);
+        // Remove abandoned partial blobs. An agent's watcher process normally does this, unless it was killed too.
+        for subdir in fs::read_dir(&store.dir)?.flatten() {
+            let is_incoming = subdir.file_name().as_encoded_bytes().starts_with(INCOMING_DIR_PREFIX.as_bytes());
+            if is_incoming && is_abandoned(&subdir) {
+                let files = fs::read_dir(subdir.path()).into_iter().flatten().flatten();
                 files.filter(is_abandoned).for_each(|file| drop(fs::remove_file(file.path())));
-                let _ = fs::remove_dir(folder.path());
+                let _ = fs::remove_dir(subdir.path());
             }
         }
         Ok(store)
     }
 
-    /// Makes the folder and its parent, unless they are there. People may delete them at any time.
-    fn make_folders(&self) -> io::Result<()> {
-        self.folder.parent().map_or(Ok(()), own_folder::make)?;
-        own_folder::make(&self.folder)
+    /// Creates the store directory and its parent if they are missing. The user may delete them at any time.
+    fn create_dirs(&self) -> io::Result<()> {
+        self.dir.parent().map_or(Ok(()), private_dir::ensure)?;
+        private_dir::ensure(&self.dir)
     }
 
-    /// Returns everything that lies in the folders of contents.
+    /// Returns the entries of all subdirectories of the store.
     fn entries(&self) -> io::Result<impl Iterator<Item = DirEntry> + use<>> {
-        let folders = fs::read_dir(&self.folder)?.flatten();
-        Ok(folders.flat_map(|folder| fs::read_dir(folder.path()).into_iter().flatten().flatten()))
+        let subdirs = fs::read_dir(&self.dir)?.flatten();
+        Ok(subdirs.flat_map(|subdir| fs::read_dir(subdir.path()).into_iter().flatten().flatten()))
     }
 
-    /// Returns true if a content is there and whole, and marks it as used.
-    pub(super) fn has(&mut self, id: BlobId, bytes: u64) -> bool {
-        let path = path_of(&self.folder, id);
+    /// Returns true if the blob is present and intact, and marks it as recently used. Deletes the blob if it is
+    /// corrupt.
+    pub(super) fn check_blob(&mut self, id: BlobId, expected_bytes: u64) -> bool {
+        let path = blob_path(&self.dir, id);
         let Ok(metadata) = fs::metadata(&path) else {
-            // Somebody has deleted it.
-            self.verified.remove(&id);
+            // Another process may have deleted the blob since it was verified.
+            self.verified_blobs.remove(&id);
             return false;
         };
-        let is_marked = metadata.mtime_nsec() == i64::from(verified_nanos());
-        // A file system with coarse timestamps loses the mark.
-        let is_known = is_marked || (metadata.mtime_nsec() == 0 && self.verified.contains(&id));
-        let is_intact = || File::open(&path).and_then(|file| hash_of(&file)).is_ok_and(|hash| hash == id);
-        if metadata.len() != bytes || !(is_known || is_intact()) {
+        let is_marked = metadata.mtime_nsec() == i64::from(verified_marker_nanos());
+        // A file system with coarse timestamps truncates the marker to zero, so fall back to the in-memory set.
+        let is_verified = is_marked || (metadata.mtime_nsec() == 0 && self.verified_blobs.contains(&id));
+        let hash_matches = || File::open(&path).and_then(|file| hash_file(&file)).is_ok_and(|hash| hash == id);
+        if metadata.len() != expected_bytes || !(is_verified || hash_matches()) {
             let _ = fs::remove_file(&path);
             return false;
         }
-        if !is_marked || age(&metadata) >= MARK_SPAN {
-            File::open(&path).iter().for_each(mark);
+        if !is_marked || age(&metadata) >= TOUCH_INTERVAL {
+            File::open(&path).iter().for_each(mark_verified);
         }
-        self.verified.insert(id);
+        self.verified_blobs.insert(id);
         true
     }
 
-    pub(super) fn begin(&self, id: BlobId) -> io::Result<Incoming> {
-        let path = self.incoming.join(format!(".{id}"));
+    pub(super) fn create_partial(&self, id: BlobId) -> io::Result<PartialBlob> {
+        let path = self.incoming_dir.join(format!(".{id}"));
         let create = || OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
-        if !own_folder::is_ours(&self.incoming) {
-            self.make_folders()?;
-            own_folder::make(&self.incoming)?;
+        if !private_dir::is_private(&self.incoming_dir) {
+            self.create_dirs()?;
+            private_dir::ensure(&self.incoming_dir)?;
         }
         let file = create().or_else(|error| fs::remove_file(&path).map_or(Err(error), |()| create()))?;
-        Ok(Incoming { id, path, file, hash: Sha256::new(), bytes: 0, is_kept: false })
+        Ok(PartialBlob { id, path, file, hasher: Sha256::new(), written_bytes: 0, is_committed: false })
     }
 
-    /// Adds a complete content to the store. False: the content doesn't match its hash.
-    pub(super) fn finish(&mut self, mut incoming: Incoming, in_use: impl Fn(BlobId) -> bool) -> io::Result<bool> {
-        if BlobId(incoming.hash.clone().finalize().into()) != incoming.id {
+    /// Moves a fully written blob into the store, and evicts other blobs if needed. Returns false if the content does
+    /// not match its hash.
+    pub(super) fn commit(&mut self, mut partial: PartialBlob, is_in_use: impl Fn(BlobId) -> bool) -> io::Result<bool> {
+        if BlobId(partial.hasher.clone().finalize().into()) != partial.id {
             return Ok(false);
         }
-        let path = path_of(&self.folder, incoming.id);
-        own_folder::make(path.parent().unwrap_or(&self.folder))?;
-        mark(&incoming.file);
-        fs::rename(&incoming.path, path)?;
-        incoming.is_kept = true;
-        self.verified.insert(incoming.id);
-        self.bytes = self.bytes.map(|bytes| bytes + incoming.bytes);
-        if self.bytes.is_none_or(|bytes| bytes > self.evicts_at_bytes) {
-            let bytes = self.evict(in_use)?;
-            self.bytes = Some(bytes);
-            // Each eviction reads the whole directory, so one that frees too little is not repeated for every blob.
-            self.evicts_at_bytes = self.max_bytes.max(bytes + self.max_bytes / 16);
+        let path = blob_path(&self.dir, partial.id);
+        private_dir::ensure(path.parent().unwrap_or(&self.dir))?;
+        mark_verified(&partial.file);
+        fs::rename(&partial.path, path)?;
+        partial.is_committed = true;
+        self.verified_blobs.insert(partial.id);
+        self.total_bytes = self.total_bytes.map(|bytes| bytes + partial.written_bytes);
+        if self.total_bytes.is_none_or(|bytes| bytes > self.eviction_threshold_bytes) {
+            let total_bytes = self.evict(is_in_use)?;
+            self.total_bytes = Some(total_bytes);
+            // Eviction scans the entire store. If it freed too little, raise the threshold to avoid a scan on every
+            // commit.
+            self.eviction_threshold_bytes = self.max_bytes.max(total_bytes + self.max_bytes / 16);
         }
         Ok(true)
     }
 
-    /// Removes blobs until the store is within its limit, and returns its size.
-    fn evict(&mut self, in_use: impl Fn(BlobId) -> bool) -> io::Result<u64> {
-        let mut found: Vec<(SystemTime, u64, BlobId)> = Vec::new();
+    /// Removes the least recently used blobs until the store is within its limit. Returns the remaining size in bytes.
+    fn evict(&mut self, is_in_use: impl Fn(BlobId) -> bool) -> io::Result<u64> {
+        let mut blobs: Vec<(SystemTime, u64, BlobId)> = Vec::new();
         for entry in self.entries()? {
-            if let (Some(id), Ok(data)) = (parse(entry.file_name().as_encoded_bytes()), entry.metadata()) {
-                found.push((data.modified()?, data.len(), id));
+            if let (Some(id), Ok(metadata)) = (parse_blob_id(entry.file_name().as_encoded_bytes()), entry.metadata()) {
+                blobs.push((metadata.modified()?, metadata.len(), id));
             }
         }
-        titan_collections::sort(&mut found);
-        let mut total: u64 = found.iter().map(|(_, bytes, _)| bytes).sum();
-        for (used, bytes, id) in found {
-            if total <= self.max_bytes {
+        titan_collections::sort(&mut blobs);
+        let mut total_bytes: u64 = blobs.iter().map(|(_, bytes, _)| bytes).sum();
+        for (last_used, bytes, id) in blobs {
+            if total_bytes <= self.max_bytes {
                 break;
             }
-            // Another machine's clock may have written that time: a time in the future counts as recent.
-            let is_recent = wall_clock().duration_since(used).map_or(true, |age| age < RECENT_SPAN);
-            let is_own = self.verified.contains(&id);
-            if !in_use(id) && (is_own || !is_recent) && fs::remove_file(path_of(&self.folder, id)).is_ok() {
-                self.verified.remove(&id);
-                total -= bytes;
+            // A time in the future counts as recent, because a machine with a different clock may have set it.
+            let is_recent = wall_clock().duration_since(last_used).map_or(true, |age| age < EVICTION_GRACE_PERIOD);
+            let is_used_by_this_agent = self.verified_blobs.contains(&id);
+            if !is_in_use(id)
+                && (is_used_by_this_agent || !is_recent)
+                && fs::remove_file(blob_path(&self.dir, id)).is_ok()
+            {
+                self.verified_blobs.remove(&id);
+                total_bytes -= bytes;
             }
         }
-        Ok(total)
+        Ok(total_bytes)
     }
 }
 
-impl Incoming {
+impl PartialBlob {
     pub(super) fn write(&mut self, data: &[u8]) -> io::Result<()> {
-        self.hash.update(data);
-        self.bytes += data.len() as u64;
+        self.hasher.update(data);
+        self.written_bytes += data.len() as u64;
         self.file.write_all(data)
     }
 }
 
-impl Drop for Incoming {
+impl Drop for PartialBlob {
     fn drop(&mut self) {
-        if !self.is_kept {
+        if !self.is_committed {
             let _ = fs::remove_file(&self.path);
         }
     }
 }
 
-/// Finds the path of a content that lies in one of these folders.
-pub(crate) fn find(folders: &[PathBuf], id: BlobId) -> PathBuf {
-    let mut paths = folders.iter().map(|folder| path_of(folder, id));
+/// Returns the path of a blob in the first store that has it. If none does, returns its path in the first store.
+pub(crate) fn find_path(dirs: &[PathBuf], id: BlobId) -> PathBuf {
+    let mut paths = dirs.iter().map(|dir| blob_path(dir, id));
     paths.clone().find(|path| path.exists()).or_else(|| paths.next()).unwrap_or_default()
 }
 
-/// Returns the path of a content in a store's folder.
-pub fn path_of(folder: &Path, id: BlobId) -> PathBuf {
+/// Returns the path of a blob in the store at `dir`.
+pub fn blob_path(dir: &Path, id: BlobId) -> PathBuf {
     let name = id.to_string();
-    folder.join(&name[..2]).join(name)
+    dir.join(&name[..2]).join(name)
 }
 
-fn parse(name: &[u8]) -> Option<BlobId> {
+fn parse_blob_id(name: &[u8]) -> Option<BlobId> {
     let text = std::str::from_utf8(name).ok().filter(|text| text.len() == 64)?;
     let mut id = [0; 32];
-    for (place, byte) in id.iter_mut().enumerate() {
-        *byte = u8::from_str_radix(text.get(place * 2..place * 2 + 2)?, 16).ok()?;
+    for (index, byte) in id.iter_mut().enumerate() {
+        *byte = u8::from_str_radix(text.get(index * 2..index * 2 + 2)?, 16).ok()?;
     }
     Some(BlobId(id))
 }
 
-pub(super) fn hash_of(mut file: &File) -> io::Result<BlobId> {
-    let mut hash = Sha256::new();
-    let mut buffer = vec![0; READ_BYTES];
+pub(super) fn hash_file(mut file: &File) -> io::Result<BlobId> {
+    let mut hasher = Sha256::new();
+    let mut buffer = vec![0; READ_BUFFER_BYTES];
     loop {
         match file.read(&mut buffer)? {
-            0 => return Ok(BlobId(hash.finalize().into())),
-            length => hash.update(&buffer[..length]),
+            0 => return Ok(BlobId(hasher.finalize().into())),
+            len => hasher.update(&buffer[..len]),
         }
     }
 }
 
-/// Returns the nanoseconds of the modification time that marks a blob as verified. Any write replaces them. They differ after a
-/// reboot, because blobs are not synced.
-fn verified_nanos() -> u32 {
-    static NANOS: LazyLock<u32> = LazyLock::new(|| crc32fast::hash(machine::boot().as_bytes()) % 999_999_999 + 1);
+/// Returns the marker that is stored in the nanoseconds of a blob's modification time to show that the blob was
+/// verified.
+///
+/// Any write to the file overwrites the marker. The marker changes on reboot, because blobs are not synced to disk and
+/// a crash may have corrupted them.
+fn verified_marker_nanos() -> u32 {
+    static NANOS: LazyLock<u32> = LazyLock::new(|| crc32fast::hash(machine::boot_token().as_bytes()) % 999_999_999 + 1);
     *NANOS
 }
 
 /// Marks a blob as verified and recently used.
-fn mark(file: &File) {
+fn mark_verified(file: &File) {
     let seconds = wall_clock().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs().saturating_sub(1);
-    let _ = file.set_modified(SystemTime::UNIX_EPOCH + Duration::new(seconds, verified_nanos()));
+    let _ = file.set_modified(SystemTime::UNIX_EPOCH + Duration::new(seconds, verified_marker_nanos()));
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Returns a folder for contents, whose own folder is to be made.
-    fn folder() -> (tempfile::TempDir, PathBuf) {
+    /// Returns a temporary directory and a store path in it. Neither the store directory nor its parent exists yet.
+    fn temp_store_dir() -> (tempfile::TempDir, PathBuf) {
         let parent = tempfile::tempdir().unwrap();
-        let folder = parent.path().join("agent/blobs");
-        (parent, folder)
+        let dir = parent.path().join("agent/blobs");
+        (parent, dir)
     }
 
-    fn id_of(content: &[u8]) -> BlobId {
+    fn blob_id(content: &[u8]) -> BlobId {
         BlobId(Sha256::digest(content).into())
     }
 
-    fn put(store: &mut Store, content: &[u8]) -> BlobId {
-        let mut incoming = store.begin(id_of(content)).unwrap();
-        incoming.write(content).unwrap();
-        assert!(store.finish(incoming, |_| false).unwrap());
-        id_of(content)
+    fn insert(store: &mut BlobStore, content: &[u8]) -> BlobId {
+        let mut partial = store.create_partial(blob_id(content)).unwrap();
+        partial.write(content).unwrap();
+        assert!(store.commit(partial, |_| false).unwrap());
+        blob_id(content)
     }
 
     #[test]
-    fn what_is_not_what_its_name_says_is_never_kept() {
-        let (_parent, folder) = folder();
-        let mut store = Store::open(folder.clone(), 100).unwrap();
-        let mut incoming = store.begin(id_of(b"right")).unwrap();
-        incoming.write(b"wrong").unwrap();
-        assert!(!store.finish(incoming, |_| false).unwrap());
+    fn commit_rejects_hash_mismatch() {
+        let (_parent, dir) = temp_store_dir();
+        let mut store = BlobStore::open(dir.clone(), 100).unwrap();
+        let mut partial = store.create_partial(blob_id(b"right")).unwrap();
+        partial.write(b"wrong").unwrap();
+        assert!(!store.commit(partial, |_| false).unwrap());
         assert_eq!(store.entries().unwrap().count(), 0);
     }
 
     #[test]
-    fn what_was_damaged_on_the_disk_is_noticed_by_the_next_agent() {
-        let (_parent, folder) = folder();
-        let id = put(&mut Store::open(folder.clone(), 100).unwrap(), b"content");
-        let mut next = Store::open(folder.clone(), 100).unwrap();
-        assert!(next.has(id, 7));
-        fs::write(path_of(&folder, id), b"CONTENT").unwrap();
-        let mut next = Store::open(folder.clone(), 100).unwrap();
-        assert!(!next.has(id, 7));
-        assert!(!path_of(&folder, id).exists());
+    fn reopened_store_detects_corrupt_blob() {
+        let (_parent, dir) = temp_store_dir();
+        let id = insert(&mut BlobStore::open(dir.clone(), 100).unwrap(), b"content");
+        let mut next_store = BlobStore::open(dir.clone(), 100).unwrap();
+        assert!(next_store.check_blob(id, 7));
+        fs::write(blob_path(&dir, id), b"CONTENT").unwrap();
+        let mut next_store = BlobStore::open(dir.clone(), 100).unwrap();
+        assert!(!next_store.check_blob(id, 7));
+        assert!(!blob_path(&dir, id).exists());
     }
 
     #[test]
-    fn what_somebody_has_deleted_is_fetched_again() {
-        let (_parent, folder) = folder();
-        let mut store = Store::open(folder.clone(), 100).unwrap();
-        let id = put(&mut store, b"content");
-        fs::remove_dir_all(folder.parent().unwrap()).unwrap();
-        assert!(!store.has(id, 7));
-        assert_eq!(put(&mut store, b"content"), id);
-        assert!(store.has(id, 7));
+    fn store_recovers_from_deleted_directory() {
+        let (_parent, dir) = temp_store_dir();
+        let mut store = BlobStore::open(dir.clone(), 100).unwrap();
+        let id = insert(&mut store, b"content");
+        fs::remove_dir_all(dir.parent().unwrap()).unwrap();
+        assert!(!store.check_blob(id, 7));
+        assert_eq!(insert(&mut store, b"content"), id);
+        assert!(store.check_blob(id, 7));
     }
 
     #[test]
-    fn the_least_recently_used_goes_first_and_never_one_in_use() {
-        let (_parent, folder) = folder();
-        let mut store = Store::open(folder.clone(), 25).unwrap();
-        let first = put(&mut store, b"1234567890");
-        let second = put(&mut store, b"0987654321");
-        let at = |id, seconds| {
-            let file = File::options().write(true).open(path_of(&folder, id)).unwrap();
-            file.set_modified(wall_clock() - Duration::from_secs(seconds)).unwrap();
+    fn eviction_removes_oldest_blob_not_in_use() {
+        let (_parent, dir) = temp_store_dir();
+        let mut store = BlobStore::open(dir.clone(), 25).unwrap();
+        let first = insert(&mut store, b"1234567890");
+        let second = insert(&mut store, b"0987654321");
+        let set_age = |id, age_secs| {
+            let file = File::options().write(true).open(blob_path(&dir, id)).unwrap();
+            file.set_modified(wall_clock() - Duration::from_secs(age_secs)).unwrap();
         };
-        at(first, 2_000);
-        at(second, 1_000);
-        let mut incoming = store.begin(id_of(b"abcdefghij")).unwrap();
-        incoming.write(b"abcdefghij").unwrap();
-        assert!(store.finish(incoming, |id| id == first).unwrap());
-        assert!(store.has(first, 10) && !store.has(second, 10) && store.has(id_of(b"abcdefghij"), 10));
+        set_age(first, 2_000);
+        set_age(second, 1_000);
+        let mut partial = store.create_partial(blob_id(b"abcdefghij")).unwrap();
+        partial.write(b"abcdefghij").unwrap();
+        assert!(store.commit(partial, |id| id == first).unwrap());
+        assert!(
+            store.check_blob(first, 10)
+                && !store.check_blob(second, 10)
+                && store.check_blob(blob_id(b"abcdefghij"), 10)
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! The files that a task has written, and what becomes of them unless an output names them.
+//! Lists the files that a task wrote, and classifies them as outputs, build caches or disposable files.
 
 use std::collections::HashSet;
 use std::fs::{self, Metadata, Permissions};
@@ -6,111 +6,123 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use titan_proto::files::{CACHE_MARKERS, is_cache_name, is_disposable_name, is_in_repository, parents};
+use titan_proto::files::{CACHE_MARKER_FILES, is_cache_name, is_disposable_cache, is_in_git_dir, parent_dirs};
 
-use super::archive::join;
-use super::place::path;
+use super::archive::join_path;
+use super::materialize::as_path;
 
-/// Something that a task has created or changed.
+/// A file, directory or symlink that a task created or modified.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Change {
-    pub(crate) place: Vec<u8>,
-    pub(crate) is_directory: bool,
+pub(crate) struct FileChange {
+    pub(crate) path: Vec<u8>,
+    pub(crate) is_dir: bool,
     pub(crate) bytes: u64,
-    pub(crate) role: Role,
+    pub(crate) role: ChangeRole,
 }
 
+/// Determines how a change is handled if no declared output covers it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Role {
-    /// `--sync` downloads it.
-    Result,
-    /// It is in a repository, or in a cache or environment that is not from the project. It is kept on the host.
+pub(crate) enum ChangeRole {
+    /// An ordinary file, which `--sync` downloads.
+    Output,
+    /// Part of a Git directory, or of a build cache or virtual environment that did not come from the project. It is
+    /// retained on the host.
     Cache,
-    /// It is in a cache such as `__pycache__`, and is deleted.
+    /// Part of a cache that is cheap to rebuild, such as `__pycache__`. It is deleted.
     Disposable,
 }
 
-/// The directories whose contents have [`Role::Cache`].
+/// The root directories of the build caches in a task directory. Their contents have the role [`ChangeRole::Cache`].
 #[derive(Debug, Default)]
-pub(crate) struct Caches(HashSet<Vec<u8>>);
+pub(crate) struct BuildCacheRoots(HashSet<Vec<u8>>);
 
-impl Caches {
-    /// Returns the outermost cache or repository that a path is in, which may be the path itself.
-    pub(crate) fn containing<'p>(&self, place: &'p [u8]) -> Option<&'p [u8]> {
-        parents(place).chain([place]).find(|above| self.0.contains(*above) || is_in_repository(above))
+impl BuildCacheRoots {
+    /// Returns the outermost build cache or Git directory that contains `rel_path`. This may be `rel_path` itself.
+    pub(crate) fn root_of<'p>(&self, rel_path: &'p [u8]) -> Option<&'p [u8]> {
+        parent_dirs(rel_path).chain([rel_path]).find(|ancestor| self.0.contains(*ancestor) || is_in_git_dir(ancestor))
     }
 }
 
 /// Collects the changes in a task directory. A directory must be added before its contents.
-pub(crate) struct ChangeList<'a> {
+pub(crate) struct ChangeCollector<'a> {
     root: &'a Path,
-    caches: Caches,
-    changes: Vec<Change>,
+    cache_roots: BuildCacheRoots,
+    changes: Vec<FileChange>,
 }
 
-impl<'a> ChangeList<'a> {
+impl<'a> ChangeCollector<'a> {
     pub(crate) fn new(root: &'a Path, inherited_caches: impl IntoIterator<Item = Vec<u8>>) -> Self {
-        let mut list = Self { root, caches: Caches::default(), changes: Vec::new() };
-        // The task may have replaced one with an ordinary directory.
-        let is_cache =
-            |place: &Vec<u8>| root.join(path(place)).symlink_metadata().ok().is_none_or(|it| list.is_cache(place, &it));
-        list.caches = Caches(inherited_caches.into_iter().filter(is_cache).collect());
-        list
+        let mut collector = Self { root, cache_roots: BuildCacheRoots::default(), changes: Vec::new() };
+        // The task may have replaced an inherited cache with an ordinary directory.
+        let is_still_cache = |rel_path: &Vec<u8>| {
+            root.join(as_path(rel_path))
+                .symlink_metadata()
+                .ok()
+                .is_none_or(|metadata| collector.is_cache_root(rel_path, &metadata))
+        };
+        collector.cache_roots = BuildCacheRoots(inherited_caches.into_iter().filter(is_still_cache).collect());
+        collector
     }
 
-    pub(crate) fn add(&mut self, place: &[u8], metadata: &Metadata) {
-        if !is_disposable(place) && self.caches.containing(place).is_none() && self.is_cache(place, metadata) {
-            self.caches.0.insert(place.to_vec());
+    /// Records a change. If the path is the root of a new build cache, records that too.
+    pub(crate) fn add(&mut self, rel_path: &[u8], metadata: &Metadata) {
+        if !is_disposable(rel_path)
+            && self.cache_roots.root_of(rel_path).is_none()
+            && self.is_cache_root(rel_path, metadata)
+        {
+            self.cache_roots.0.insert(rel_path.to_vec());
         }
-        self.add_existing(place, metadata);
+        self.add_existing(rel_path, metadata);
     }
 
-    /// Adds a path that cannot be a new cache.
-    pub(crate) fn add_existing(&mut self, place: &[u8], metadata: &Metadata) {
-        let role = if is_disposable(place) {
-            Role::Disposable
-        } else if self.caches.containing(place).is_some() {
-            Role::Cache
+    /// Records a change to an existing input, which cannot be the root of a new build cache.
+    pub(crate) fn add_existing(&mut self, rel_path: &[u8], metadata: &Metadata) {
+        let role = if is_disposable(rel_path) {
+            ChangeRole::Disposable
+        } else if self.cache_roots.root_of(rel_path).is_some() {
+            ChangeRole::Cache
         } else {
-            Role::Result
+            ChangeRole::Output
         };
         let bytes = if metadata.is_file() { metadata.len() } else { 0 };
-        self.changes.push(Change { place: place.to_vec(), is_directory: metadata.is_dir(), bytes, role });
+        self.changes.push(FileChange { path: rel_path.to_vec(), is_dir: metadata.is_dir(), bytes, role });
     }
 
-    fn is_cache(&self, place: &[u8], metadata: &Metadata) -> bool {
-        let name = place.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
-        let is_marked = || CACHE_MARKERS.iter().any(|marker| self.root.join(path(place)).join(marker).exists());
-        is_cache_name(name) || (metadata.is_dir() && is_marked())
+    fn is_cache_root(&self, rel_path: &[u8], metadata: &Metadata) -> bool {
+        let name = rel_path.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
+        let has_marker_file =
+            || CACHE_MARKER_FILES.iter().any(|marker| self.root.join(as_path(rel_path)).join(marker).exists());
+        is_cache_name(name) || (metadata.is_dir() && has_marker_file())
     }
 
-    /// Returns the changes, sorted by path.
-    pub(crate) fn finish(mut self) -> (Vec<Change>, Caches) {
-        self.changes.sort_unstable_by(|one, other| one.place.cmp(&other.place));
-        (self.changes, self.caches)
+    /// Returns the changes, sorted by path, and the build cache roots.
+    pub(crate) fn finish(mut self) -> (Vec<FileChange>, BuildCacheRoots) {
+        self.changes.sort_unstable_by(|a, b| a.path.cmp(&b.path));
+        (self.changes, self.cache_roots)
     }
 }
 
-pub(crate) fn is_disposable(place: &[u8]) -> bool {
-    place.split(|byte| *byte == b'/').any(is_disposable_name)
+pub(crate) fn is_disposable(rel_path: &[u8]) -> bool {
+    rel_path.split(|byte| *byte == b'/').any(is_disposable_cache)
 }
 
-/// Calls `visit` for everything below `root`. A directory comes before its contents.
+/// Calls `visit` for every descendant of `root`, visiting each directory before its contents. Makes unreadable
+/// directories accessible first.
 pub(crate) fn walk(root: &Path, mut visit: impl FnMut(&[u8], &Metadata)) {
-    let mut directories = vec![Vec::new()];
-    while let Some(directory) = directories.pop() {
-        let absolute = root.join(path(&directory));
-        let entries = fs::read_dir(&absolute).or_else(|_| {
-            fs::set_permissions(&absolute, Permissions::from_mode(0o700))?;
-            fs::read_dir(&absolute)
+    let mut stack = vec![Vec::new()];
+    while let Some(dir) = stack.pop() {
+        let abs_dir = root.join(as_path(&dir));
+        let entries = fs::read_dir(&abs_dir).or_else(|_| {
+            fs::set_permissions(&abs_dir, Permissions::from_mode(0o700))?;
+            fs::read_dir(&abs_dir)
         });
         for entry in entries.into_iter().flatten().flatten() {
-            let (place, Ok(metadata)) = (join(&directory, entry.file_name().as_bytes()), entry.metadata()) else {
+            let (rel_path, Ok(metadata)) = (join_path(&dir, entry.file_name().as_bytes()), entry.metadata()) else {
                 continue;
             };
-            visit(&place, &metadata);
+            visit(&rel_path, &metadata);
             if metadata.is_dir() {
-                directories.push(place);
+                stack.push(rel_path);
             }
         }
     }

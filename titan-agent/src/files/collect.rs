@@ -1,89 +1,90 @@
-//! Finds the outputs that a task declared in its directory.
+//! Finds a task's declared outputs in its task directory.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use titan_collections::SortedSet;
-use titan_proto::files::{OutputPattern, has_glob, without_escapes};
+use titan_proto::files::{OutputPattern, has_glob, unescape_glob};
 
-use super::archive::{Obstacle, children, list, obstacle};
-use super::place::{is_within, path};
+use super::archive::{ArchiveEntryError, find_entry_error, list_dir, list_recursive};
+use super::materialize::{as_path, is_within};
 
-/// Reason why an output is not sent.
+/// The reason why an output cannot be sent.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum OutputError {
     #[error("the task did not create output {pattern}")]
     Missing { pattern: PathBuf },
     #[error("output {directory}: the directory is a symlink that points outside the task directory")]
-    OutsideDirectory { directory: PathBuf },
+    EscapingDirectory { directory: PathBuf },
     #[error("skipped output {path}: {source}")]
-    Skipped { path: PathBuf, source: Obstacle },
-    /// The cause starts with the path.
+    Skipped { path: PathBuf, source: ArchiveEntryError },
+    /// The message of the inner error starts with the path.
     #[error("output {0}")]
     Io(#[from] io::Error),
 }
 
-/// The paths that a task's outputs cover.
+/// The paths that match a task's declared outputs.
 #[derive(Debug, Default)]
-pub(crate) struct Found {
-    pub(crate) places: SortedSet<Vec<u8>>,
+pub(crate) struct OutputPaths {
+    pub(crate) paths: SortedSet<Vec<u8>>,
     /// Warnings about paths that cannot be sent.
     pub(crate) skipped: Vec<OutputError>,
 }
 
-impl Found {
-    /// Separates the paths that can be sent from those that cannot.
-    pub(crate) fn of(root: &Path, mut places: SortedSet<Vec<u8>>) -> Self {
+impl OutputPaths {
+    /// Splits `paths` into those that can be packed and those that must be skipped.
+    pub(crate) fn partition(root: &Path, mut paths: SortedSet<Vec<u8>>) -> Self {
         let mut skipped = Vec::new();
-        places.retain(|place| {
-            let Some(source) = obstacle(root, place) else { return true };
-            skipped.push(OutputError::Skipped { path: path(place).to_owned(), source });
+        paths.retain(|rel_path| {
+            let Some(source) = find_entry_error(root, rel_path) else { return true };
+            skipped.push(OutputError::Skipped { path: as_path(rel_path).to_owned(), source });
             false
         });
-        Self { places, skipped }
+        Self { paths, skipped }
     }
 }
 
-/// Finds all declared outputs. The error is the reason why the task has failed.
-pub(crate) fn find(root: &Path, outputs: &[OutputPattern]) -> Result<Found, OutputError> {
-    let mut all = Found::default();
+/// Finds the paths of all declared outputs. An error fails the task.
+pub(crate) fn find_outputs(root: &Path, outputs: &[OutputPattern]) -> Result<OutputPaths, OutputError> {
+    let mut all_outputs = OutputPaths::default();
     for output in outputs {
-        let known = output.known_folder();
-        if !is_within(root, &root.join(path(&known))) {
-            return Err(OutputError::OutsideDirectory { directory: path(&known).to_owned() });
+        let base_dir = output.base_dir();
+        if !is_within(root, &root.join(as_path(&base_dir))) {
+            return Err(OutputError::EscapingDirectory { directory: as_path(&base_dir).to_owned() });
         }
-        let Found { places, skipped } = Found::of(root, matches(root, output)?);
-        if places.is_empty() {
-            let missing = || OutputError::Missing { pattern: path(&named(output)).to_owned() };
-            return Err(skipped.into_iter().next().unwrap_or_else(missing));
+        let OutputPaths { paths, skipped } = OutputPaths::partition(root, expand_pattern(root, output)?);
+        if paths.is_empty() {
+            let missing_error = || OutputError::Missing { pattern: as_path(&display_name(output)).to_owned() };
+            return Err(skipped.into_iter().next().unwrap_or_else(missing_error));
         }
-        all.places.extend(places);
-        all.skipped.extend(skipped);
+        all_outputs.paths.extend(paths);
+        all_outputs.skipped.extend(skipped);
     }
-    Ok(all)
+    Ok(all_outputs)
 }
 
-fn named(output: &OutputPattern) -> Vec<u8> {
-    if output.is_glob && !has_glob(&output.text) { without_escapes(&output.text) } else { output.text.clone() }
+/// Returns the pattern as it is shown in error messages. A glob without wildcards is unescaped.
+fn display_name(output: &OutputPattern) -> Vec<u8> {
+    if output.is_glob && !has_glob(&output.text) { unescape_glob(&output.text) } else { output.text.clone() }
 }
 
-/// Returns all paths of one output.
-fn matches(root: &Path, output: &OutputPattern) -> io::Result<SortedSet<Vec<u8>>> {
-    let mut found = SortedSet::new();
+/// Returns the paths that match `output`, including the contents of matching directories.
+fn expand_pattern(root: &Path, output: &OutputPattern) -> io::Result<SortedSet<Vec<u8>>> {
+    let mut paths = SortedSet::new();
     if !output.is_glob {
-        return list(root, &output.text, &mut found).map(|()| found);
+        return list_recursive(root, &output.text, &mut paths).map(|()| paths);
     }
-    let mut directories = vec![output.known_folder()];
-    while let Some(directory) = directories.pop() {
-        for place in children(root, &directory)? {
-            if output.matches(&place) {
-                list(root, &place, &mut found)?;
-            } else if fs::symlink_metadata(root.join(path(&place))).is_ok_and(|metadata| metadata.is_dir()) {
-                directories.push(place);
+    let mut stack = vec![output.base_dir()];
+    while let Some(dir) = stack.pop() {
+        for rel_path in list_dir(root, &dir)? {
+            if output.matches(&rel_path) {
+                list_recursive(root, &rel_path, &mut paths)?;
+            } else if fs::symlink_metadata(root.join(as_path(&rel_path))).is_ok_and(|metadata| metadata.is_dir()) {
+                stack.push(rel_path);
             }
         }
     }
-    Ok(found)
+    Ok(paths)
 }
 
 #[cfg(test)]

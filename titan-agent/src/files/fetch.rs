@@ -1,5 +1,7 @@
-//! Fetches missing contents from the manager, in the order in which attempts need them and never more than a bound at once. A
-//! content that can't be had fails the attempts that need it, and nothing else.
+//! Downloads missing blobs from the manager.
+//!
+//! Blobs are requested in chunks, in the order in which attempts need them, with a limit on the data in flight. A
+//! failed download fails only the attempts that need that blob.
 
 use std::collections::VecDeque;
 use std::io;
@@ -8,378 +10,416 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use titan_collections::{SortedMap, SortedSet};
-use titan_proto::command::{STDIN_CHUNK, VERSION_STORE};
-use titan_proto::files::{BlobId, Content, Entry, EntryKind, FileSet, MAX_PIECE_BYTES, is_inside};
+use titan_proto::command::{STDIN_CHUNK_PATH, VERSION_STORE_PATH};
+use titan_proto::files::{
+    BlobId, ContentSource, FileEntry, FileEntryKind, FileSetId, MAX_BLOB_CHUNK_BYTES, is_safe_relative_path,
+};
 use titan_proto::id::AttemptId;
-use titan_proto::message::Outcome;
+use titan_proto::message::AttemptOutcome;
 
-use super::blobs::{Incoming, Store};
-use super::messages::{Order, Staged, Told};
-use super::place::{PlaceError, path};
-use crate::{cache, room};
+use super::blobs::{BlobStore, PartialBlob};
+use super::materialize::{MaterializeError, as_path};
+use super::messages::{FetchCommand, FetchEvent, StagedInputs};
+use crate::{cache, capacity};
 
-/// Most bytes that are asked for and haven't come.
-const MAX_ASKED_BYTES: u64 = 16 << 20;
-/// Most pieces that are asked for and haven't come.
-const MAX_ASKED: usize = 256;
-/// Time per content for which a set is not checked again. A check is needed only because users may delete the cache.
+/// Maximum number of bytes that have been requested but not yet received.
+const MAX_IN_FLIGHT_BYTES: u64 = 16 << 20;
+/// Maximum number of chunks that have been requested but not yet received.
+const MAX_IN_FLIGHT_CHUNKS: usize = 256;
+/// After a file set is checked against the stores, the result is trusted for this long per blob in the set. Rechecking
+/// is necessary only because the user may delete the cache.
 const CHECK_INTERVAL_PER_BLOB: Duration = Duration::from_millis(1);
 
-/// State of the files and contents that attempts need.
+/// Tracks the file sets that attempts need, and downloads their missing blobs.
 #[derive(Default)]
-pub struct Fetcher {
+pub struct BlobFetcher {
     host: String,
-    /// Folders for contents that weren't tried yet, the best first.
-    places: VecDeque<PathBuf>,
+    /// The store directories that have not been tried yet, in order of preference.
+    candidate_dirs: VecDeque<PathBuf>,
     max_bytes: u64,
-    /// Stores that were opened when they were needed. The last one takes new contents.
-    stores: Vec<Store>,
-    /// Reasons why the other folders take no contents.
-    problems: Vec<String>,
-    sets: SortedMap<FileSet, Set>,
-    /// Sets of the attempts that aren't over.
-    attempts: SortedMap<AttemptId, Vec<FileSet>>,
-    /// Attempts that wait for contents.
-    waiting: SortedSet<AttemptId>,
-    /// Contents that are being fetched, for each set that lacks some.
-    missing: SortedMap<FileSet, SortedSet<BlobId>>,
-    /// Number of sets that need a content. A job's set needs its contents until the agent exits.
-    users: SortedMap<BlobId, u32>,
-    downloads: SortedMap<BlobId, Download>,
-    /// Contents that weren't asked for completely yet.
-    queue: VecDeque<BlobId>,
-    /// Pieces that were asked for, by stream.
-    asked: SortedMap<u64, Asked>,
-    asked_bytes: u64,
+    /// The stores opened so far. New blobs are written to the last one.
+    stores: Vec<BlobStore>,
+    /// The errors of the store directories that could not be opened or written to.
+    store_errors: Vec<String>,
+    file_sets: SortedMap<FileSetId, FileSetState>,
+    /// The file sets of each unfinished attempt.
+    attempt_sets: SortedMap<AttemptId, Vec<FileSetId>>,
+    /// The attempts that are waiting for downloads.
+    waiting_attempts: SortedSet<AttemptId>,
+    /// The blobs that each incomplete file set is waiting for.
+    missing_blobs: SortedMap<FileSetId, SortedSet<BlobId>>,
+    /// Number of file sets that need each blob. A job's file set holds its references until the agent exits.
+    ref_counts: SortedMap<BlobId, u32>,
+    downloads: SortedMap<BlobId, BlobDownload>,
+    /// The blobs that still have chunks to request.
+    request_queue: VecDeque<BlobId>,
+    /// The outstanding chunk requests, by stream ID.
+    in_flight: SortedMap<u64, ChunkRequest>,
+    in_flight_bytes: u64,
     next_stream: u64,
-    /// News that wasn't passed on yet.
-    told: Vec<Told>,
+    /// The events to return from the current call to [`Self::handle`].
+    events: Vec<FetchEvent>,
 }
 
-/// A set of entries. Its contents are listed once, as the entries come, since many attempts may need the set.
+/// The entries of a file set and the blobs that they need. Many attempts may share a set, so its blobs are listed once,
+/// as the entries arrive.
 #[derive(Debug, Default)]
-struct Set {
-    entries: Arc<Vec<Entry>>,
-    /// Contents that have to be fetched, with their lengths.
-    contents: SortedMap<BlobId, u64>,
-    /// Reason why no task may have this set.
-    problem: Option<String>,
-    /// True if its contents are counted in [`Fetcher::users`].
-    is_used: bool,
-    /// When the stores were last searched for its contents.
+struct FileSetState {
+    entries: Arc<Vec<FileEntry>>,
+    /// The required blobs and their sizes in bytes.
+    blobs: SortedMap<BlobId, u64>,
+    /// Set if an entry has an unsafe path. Every attempt that needs this set fails with this message.
+    validation_error: Option<String>,
+    /// Whether the blobs are counted in [`BlobFetcher::ref_counts`].
+    is_ref_counted: bool,
+    /// When the stores were last checked for the blobs.
     checked_at: Option<Instant>,
 }
 
 #[derive(Debug)]
-struct Download {
-    /// The first stream that can be for this download. Pieces of an earlier one of the same content may still come on those before.
+struct BlobDownload {
+    /// The lowest stream ID that can belong to this download. Lower IDs may still deliver chunks of an abandoned
+    /// download of the same blob.
     first_stream: u64,
-    bytes: u64,
-    /// Offset up to which the content was asked for.
-    asked: u64,
-    /// File for the content, opened when its first piece is asked for.
-    incoming: Option<Incoming>,
-    received: u64,
+    total_bytes: u64,
+    /// Number of bytes requested so far, which is the offset of the next chunk.
+    requested_bytes: u64,
+    /// The destination file, which is created when the first chunk is requested.
+    partial: Option<PartialBlob>,
+    received_bytes: u64,
 }
 
 #[derive(Debug)]
-struct Asked {
+struct ChunkRequest {
     blob: BlobId,
-    bytes: u64,
-    received: u64,
+    requested_bytes: u64,
+    received_bytes: u64,
 }
 
-impl Fetcher {
-    /// Makes a fetcher that keeps at most `max_bytes` in each of these folders.
-    pub fn new(host: String, places: Vec<PathBuf>, max_bytes: u64) -> Self {
-        Self { host, places: places.into(), max_bytes, ..Self::default() }
+impl BlobFetcher {
+    /// Creates a fetcher that stores at most `max_bytes` in each of the `candidate_dirs`.
+    pub fn new(host: String, candidate_dirs: Vec<PathBuf>, max_bytes: u64) -> Self {
+        Self { host, candidate_dirs: candidate_dirs.into(), max_bytes, ..Self::default() }
     }
 
-    /// Carries out an order, and returns what comes of it.
-    pub fn handle(&mut self, order: Order) -> Vec<Told> {
-        match order {
-            Order::Files { set, entries } => self.sets.entry(set).or_default().extend(entries),
-            Order::Stage { attempt, sets } => self.stage(attempt, sets),
-            Order::Bytes { stream, data } => self.on_bytes(stream, &data),
-            Order::Piece { stream, failure } => self.on_piece(stream, failure),
-            Order::Release { attempt } => self.release(attempt),
-            Order::Delete(path) => cache::remove(&path),
+    /// Handles a command and returns the resulting events.
+    pub fn handle(&mut self, command: FetchCommand) -> Vec<FetchEvent> {
+        match command {
+            FetchCommand::AddEntries { set, entries } => self.file_sets.entry(set).or_default().extend(entries),
+            FetchCommand::Stage { attempt, sets } => self.stage(attempt, sets),
+            FetchCommand::ChunkData { stream, data } => self.on_chunk_data(stream, &data),
+            FetchCommand::ChunkFinished { stream, failure } => self.on_chunk_finished(stream, failure),
+            FetchCommand::Release { attempt } => self.release(attempt),
+            FetchCommand::Delete(path) => cache::force_remove(&path),
         }
-        self.ask();
-        std::mem::take(&mut self.told)
+        self.request_chunks();
+        std::mem::take(&mut self.events)
     }
 
-    fn stage(&mut self, attempt: AttemptId, sets: Vec<FileSet>) {
-        let problem = self.sets_of(&sets).find_map(|set| set.problem.clone());
-        if let Some(problem) = problem {
-            // The attempt uses nothing, so it has nothing to release.
-            self.sets.remove(&FileSet::Attempt(attempt));
-            return self.fail(attempt, Outcome::failed(problem));
+    fn stage(&mut self, attempt: AttemptId, set_ids: Vec<FileSetId>) {
+        let error = self.lookup_sets(&set_ids).find_map(|set| set.validation_error.clone());
+        if let Some(error) = error {
+            // The attempt holds no blob references yet, so there are none to release.
+            self.file_sets.remove(&FileSetId::Attempt(attempt));
+            return self.fail_attempt(attempt, AttemptOutcome::failed(error));
         }
-        let requested = sets.iter().try_for_each(|set| self.request_missing(*set));
-        self.attempts.insert(attempt, sets);
-        match requested {
+        let result = set_ids.iter().try_for_each(|set_id| self.queue_missing_blobs(*set_id));
+        self.attempt_sets.insert(attempt, set_ids);
+        match result {
             Ok(()) => self.report_if_staged(attempt),
-            Err(outcome) => self.fail(attempt, outcome),
+            Err(outcome) => self.fail_attempt(attempt, outcome),
         }
     }
 
-    /// Queues the downloads that a set needs. The time that this takes per attempt does not grow with a job's set.
-    fn request_missing(&mut self, id: FileSet) -> Result<(), Outcome> {
-        let is_checked = |set: &Set| {
-            set.checked_at.is_some_and(|at| at.elapsed() < CHECK_INTERVAL_PER_BLOB * set.contents.len() as u32)
+    /// Queues downloads for the missing blobs of a file set. Checks are rate-limited, so the cost per attempt does not
+    /// grow with the size of a job's set.
+    fn queue_missing_blobs(&mut self, id: FileSetId) -> Result<(), AttemptOutcome> {
+        let is_recently_checked = |set: &FileSetState| {
+            set.checked_at
+                .is_some_and(|checked_at| checked_at.elapsed() < CHECK_INTERVAL_PER_BLOB * set.blobs.len() as u32)
         };
-        if self.missing.contains_key(&id)
-            || self.sets.get(&id).is_none_or(|set| set.contents.is_empty() || is_checked(set))
+        if self.missing_blobs.contains_key(&id)
+            || self.file_sets.get(&id).is_none_or(|set| set.blobs.is_empty() || is_recently_checked(set))
         {
             return Ok(());
         }
-        if self.stores.is_empty() && !self.open_next() {
-            return Err(self.cannot_keep());
+        if self.stores.is_empty() && !self.open_next_store() {
+            return Err(self.storage_failure());
         }
-        let set = self.sets.get_mut(&id).expect("it was looked up above");
-        if !std::mem::replace(&mut set.is_used, true) {
-            set.contents.keys().for_each(|blob| *self.users.entry(*blob).or_default() += 1);
+        let set = self.file_sets.get_mut(&id).expect("the file set was found above");
+        if !std::mem::replace(&mut set.is_ref_counted, true) {
+            set.blobs.keys().for_each(|blob| *self.ref_counts.entry(*blob).or_default() += 1);
         }
-        for (&blob, &bytes) in &set.contents {
+        for (&blob, &bytes) in &set.blobs {
             match self.downloads.entry(blob) {
-                titan_collections::Entry::Vacant(_) if self.stores.iter_mut().any(|store| store.has(blob, bytes)) => {
+                titan_collections::MapEntry::Vacant(_)
+                    if self.stores.iter_mut().any(|store| store.check_blob(blob, bytes)) =>
+                {
                     continue;
                 }
-                titan_collections::Entry::Vacant(free) => {
-                    free.insert(Download::new(self.next_stream, bytes));
-                    self.queue.push_back(blob);
+                titan_collections::MapEntry::Vacant(entry) => {
+                    entry.insert(BlobDownload::new(self.next_stream, bytes));
+                    self.request_queue.push_back(blob);
                 }
-                titan_collections::Entry::Occupied(_) => {}
+                titan_collections::MapEntry::Occupied(_) => {}
             }
-            self.missing.entry(id).or_default().insert(blob);
+            self.missing_blobs.entry(id).or_default().insert(blob);
         }
         set.checked_at = Some(Instant::now());
         Ok(())
     }
 
-    fn sets_of<'a>(&'a self, sets: &'a [FileSet]) -> impl Iterator<Item = &'a Set> {
-        sets.iter().filter_map(|set| self.sets.get(set))
+    fn lookup_sets<'a>(&'a self, set_ids: &'a [FileSetId]) -> impl Iterator<Item = &'a FileSetState> {
+        set_ids.iter().filter_map(|set_id| self.file_sets.get(set_id))
     }
 
-    /// Returns the waiting attempts that need a set.
-    fn waiting_for(&self, set: FileSet) -> Vec<AttemptId> {
-        match set {
-            FileSet::Attempt(attempt) => self.waiting.contains(&attempt).then_some(attempt).into_iter().collect(),
-            FileSet::Job(_) => self.waiting.iter().copied().filter(|it| self.attempts[it].contains(&set)).collect(),
+    /// Returns the waiting attempts that need a file set.
+    fn attempts_waiting_for(&self, set_id: FileSetId) -> Vec<AttemptId> {
+        match set_id {
+            FileSetId::Attempt(attempt) => {
+                self.waiting_attempts.contains(&attempt).then_some(attempt).into_iter().collect()
+            }
+            FileSetId::Job(_) => self
+                .waiting_attempts
+                .iter()
+                .copied()
+                .filter(|attempt| self.attempt_sets[attempt].contains(&set_id))
+                .collect(),
         }
     }
 
     fn report_if_staged(&mut self, attempt: AttemptId) {
-        let sets = &self.attempts[&attempt];
-        if sets.iter().any(|set| self.missing.contains_key(set)) {
-            self.waiting.insert(attempt);
+        let set_ids = &self.attempt_sets[&attempt];
+        if set_ids.iter().any(|set_id| self.missing_blobs.contains_key(set_id)) {
+            self.waiting_attempts.insert(attempt);
             return;
         }
-        self.waiting.remove(&attempt);
-        let mut staged =
-            Staged { stores: self.stores.iter().map(|store| store.folder.clone()).collect(), ..Staged::default() };
-        for (id, set) in sets.iter().filter_map(|id| Some((id, self.sets.get(id)?))) {
+        self.waiting_attempts.remove(&attempt);
+        let mut staged = StagedInputs {
+            store_dirs: self.stores.iter().map(|store| store.dir.clone()).collect(),
+            ..StagedInputs::default()
+        };
+        for (id, set) in set_ids.iter().filter_map(|id| Some((id, self.file_sets.get(id)?))) {
             match id {
-                FileSet::Job(_) => staged.shared = Some(Arc::clone(&set.entries)),
-                FileSet::Attempt(_) => {
+                FileSetId::Job(_) => staged.shared_inputs = Some(Arc::clone(&set.entries)),
+                FileSetId::Attempt(_) => {
                     for entry in set.entries.iter() {
-                        match (&entry.place[..], &entry.kind) {
-                            (STDIN_CHUNK, _) => staged.chunk.push(entry.clone()),
-                            (VERSION_STORE, EntryKind::Link { target }) => staged.stores.push(path(target).to_owned()),
-                            _ => Arc::make_mut(&mut staged.own).push(entry.clone()),
+                        match (&entry.path[..], &entry.kind) {
+                            (STDIN_CHUNK_PATH, _) => staged.stdin_segments.push(entry.clone()),
+                            (VERSION_STORE_PATH, FileEntryKind::Symlink { target }) => {
+                                staged.store_dirs.push(as_path(target).to_owned());
+                            }
+                            _ => Arc::make_mut(&mut staged.task_inputs).push(entry.clone()),
                         }
                     }
                 }
             }
         }
-        self.told.push(Told::Staged { attempt, staged: Ok(staged) });
+        self.events.push(FetchEvent::Staged { attempt, result: Ok(staged) });
     }
 
-    fn fail(&mut self, attempt: AttemptId, outcome: Outcome) {
-        self.waiting.remove(&attempt);
-        self.told.push(Told::Staged { attempt, staged: Err(outcome) });
+    fn fail_attempt(&mut self, attempt: AttemptId, outcome: AttemptOutcome) {
+        self.waiting_attempts.remove(&attempt);
+        self.events.push(FetchEvent::Staged { attempt, result: Err(outcome) });
     }
 
-    /// Opens the next folder that can be had. False: there is none.
-    fn open_next(&mut self) -> bool {
-        while let Some(place) = self.places.pop_front() {
-            match Store::open(place.clone(), self.max_bytes) {
+    /// Opens a store in the next usable candidate directory. Returns false if none remains.
+    fn open_next_store(&mut self) -> bool {
+        while let Some(dir) = self.candidate_dirs.pop_front() {
+            match BlobStore::open(dir.clone(), self.max_bytes) {
                 Ok(store) => {
                     self.stores.push(store);
                     return true;
                 }
-                Err(error) => self.problems.push(named(&place, &error)),
+                Err(error) => self.store_errors.push(format_store_error(&dir, &error)),
             }
         }
         false
     }
 
-    /// Goes on in the next folder, since a content can't be written to the current one. All downloads under way are asked for again.
-    fn move_on(&mut self, blob: BlobId, error: &io::Error) {
-        let known = self.problems.len();
-        self.problems.extend(self.stores.last().map(|store| named(&store.folder, error)));
-        if !self.open_next() {
-            let outcome = self.cannot_keep();
-            // The current store may have room again for the next content.
-            self.problems.truncate(known);
-            return self.give_up(blob, &outcome);
+    /// Handles a failure to write `blob` by switching to the next store and restarting all active downloads. If no
+    /// other store is usable, fails the download of `blob`.
+    fn switch_store(&mut self, blob: BlobId, error: &io::Error) {
+        let error_count = self.store_errors.len();
+        self.store_errors.extend(self.stores.last().map(|store| format_store_error(&store.dir, error)));
+        if !self.open_next_store() {
+            let outcome = self.storage_failure();
+            // Forget the error, because the current store may have space again for the next blob.
+            self.store_errors.truncate(error_count);
+            return self.fail_download(blob, &outcome);
         }
-        self.queue = self.downloads.keys().copied().collect();
+        self.request_queue = self.downloads.keys().copied().collect();
         for download in self.downloads.values_mut() {
-            *download = Download::new(self.next_stream, download.bytes);
+            *download = BlobDownload::new(self.next_stream, download.total_bytes);
         }
     }
 
-    fn cannot_keep(&self) -> Outcome {
-        Outcome::failed_by_machine(format!("cannot store files on {}: {}", self.host, self.problems.join("; ")))
+    fn storage_failure(&self) -> AttemptOutcome {
+        AttemptOutcome::host_degraded(format!("cannot store files on {}: {}", self.host, self.store_errors.join("; ")))
     }
 
-    fn on_bytes(&mut self, stream: u64, data: &[u8]) {
-        let Some(asked) = self.asked.get_mut(&stream) else { return };
-        asked.received += data.len() as u64;
-        let blob = asked.blob;
-        let is_too_much = asked.received > asked.bytes;
+    fn on_chunk_data(&mut self, stream: u64, data: &[u8]) {
+        let Some(request) = self.in_flight.get_mut(&stream) else { return };
+        request.received_bytes += data.len() as u64;
+        let blob = request.blob;
+        let is_oversized = request.received_bytes > request.requested_bytes;
         let Some(download) = self.downloads.get_mut(&blob).filter(|download| stream >= download.first_stream) else {
             return;
         };
-        if is_too_much {
-            return self.give_up(blob, &Outcome::failed("input upload failed: received more data than requested"));
+        if is_oversized {
+            return self.fail_download(
+                blob,
+                &AttemptOutcome::failed("input upload failed: received more data than requested"),
+            );
         }
-        if let Some(Err(error)) = download.incoming.as_mut().map(|incoming| incoming.write(data)) {
-            self.move_on(blob, &error);
+        if let Some(Err(error)) = download.partial.as_mut().map(|partial| partial.write(data)) {
+            self.switch_store(blob, &error);
         }
     }
 
-    fn on_piece(&mut self, stream: u64, failure: Option<String>) {
-        let Some(asked) = self.asked.remove(&stream) else { return };
-        self.asked_bytes -= asked.bytes;
-        let blob = asked.blob;
+    fn on_chunk_finished(&mut self, stream: u64, failure: Option<String>) {
+        let Some(request) = self.in_flight.remove(&stream) else { return };
+        self.in_flight_bytes -= request.requested_bytes;
+        let blob = request.blob;
         let Some(download) = self.downloads.get_mut(&blob).filter(|download| stream >= download.first_stream) else {
             return;
         };
         if let Some(reason) = failure {
-            return self.give_up(blob, &Outcome::inputs_moved(reason));
+            return self.fail_download(blob, &AttemptOutcome::inputs_changed(reason));
         }
-        if asked.received != asked.bytes {
-            return self.give_up(blob, &Outcome::failed("input upload failed: received less data than requested"));
+        if request.received_bytes != request.requested_bytes {
+            return self.fail_download(
+                blob,
+                &AttemptOutcome::failed("input upload failed: received less data than requested"),
+            );
         }
-        download.received += asked.bytes;
-        if download.received == download.bytes {
-            self.complete(blob);
+        download.received_bytes += request.requested_bytes;
+        if download.received_bytes == download.total_bytes {
+            self.commit_blob(blob);
         }
     }
 
-    fn complete(&mut self, blob: BlobId) {
-        let incoming = self.downloads.get_mut(&blob).and_then(|download| download.incoming.take());
-        let (Some(incoming), Some(store)) = (incoming, self.stores.last_mut()) else { return };
-        let users = &self.users;
-        match store.finish(incoming, |blob| users.contains_key(&blob)) {
+    fn commit_blob(&mut self, blob: BlobId) {
+        let partial = self.downloads.get_mut(&blob).and_then(|download| download.partial.take());
+        let (Some(partial), Some(store)) = (partial, self.stores.last_mut()) else { return };
+        let ref_counts = &self.ref_counts;
+        match store.commit(partial, |blob| ref_counts.contains_key(&blob)) {
             Ok(true) => {
                 self.downloads.remove(&blob);
-                let complete = self.missing.extract(.., |_, missing| missing.remove(&blob) && missing.is_empty());
-                for (set, _) in complete {
-                    self.waiting_for(set).into_iter().for_each(|attempt| self.report_if_staged(attempt));
+                let completed_sets =
+                    self.missing_blobs.extract(.., |_, missing| missing.remove(&blob) && missing.is_empty());
+                for (set_id, _) in completed_sets {
+                    self.attempts_waiting_for(set_id).into_iter().for_each(|attempt| self.report_if_staged(attempt));
                 }
             }
-            Ok(false) => self.give_up(blob, &self.modified_input(blob).into_outcome(&self.host)),
-            Err(error) => self.move_on(blob, &error),
+            Ok(false) => self.fail_download(blob, &self.hash_mismatch_error(blob).into_outcome(&self.host)),
+            Err(error) => self.switch_store(blob, &error),
         }
     }
 
-    /// Gives up a content: all attempts that need it fail.
-    fn give_up(&mut self, blob: BlobId, outcome: &Outcome) {
+    /// Abandons the download of a blob, and fails all attempts that need it.
+    fn fail_download(&mut self, blob: BlobId, outcome: &AttemptOutcome) {
         self.downloads.remove(&blob);
-        self.queue.retain(|queued| *queued != blob);
-        let incomplete = self.missing.extract(.., |_, missing| missing.contains(&blob));
-        for (set, _) in incomplete {
-            self.sets.entry(set).or_default().checked_at = None;
-            self.waiting_for(set).into_iter().for_each(|attempt| self.fail(attempt, outcome.clone()));
+        self.request_queue.retain(|queued| *queued != blob);
+        let failed_sets = self.missing_blobs.extract(.., |_, missing| missing.contains(&blob));
+        for (set_id, _) in failed_sets {
+            self.file_sets.entry(set_id).or_default().checked_at = None;
+            self.attempts_waiting_for(set_id)
+                .into_iter()
+                .for_each(|attempt| self.fail_attempt(attempt, outcome.clone()));
         }
     }
 
-    /// Names the input whose content did not match its hash.
-    fn modified_input(&self, blob: BlobId) -> PlaceError {
-        let mut entries = self.sets.values().flat_map(|set| set.entries.iter());
-        let changed = entries.find(|entry| content(entry).is_some_and(|(of_entry, _)| of_entry == blob));
-        PlaceError::Modified { place: changed.map(|entry| entry.place.clone()).unwrap_or_default() }
+    /// Returns an error that names an input whose content did not match the hash `blob`.
+    fn hash_mismatch_error(&self, blob: BlobId) -> MaterializeError {
+        let mut entries = self.file_sets.values().flat_map(|set| set.entries.iter());
+        let input = entries.find(|entry| required_blob(entry).is_some_and(|(entry_blob, _)| entry_blob == blob));
+        MaterializeError::HashMismatch { path: input.map(|entry| entry.path.clone()).unwrap_or_default() }
     }
 
     fn release(&mut self, attempt: AttemptId) {
-        self.attempts.remove(&attempt);
-        self.waiting.remove(&attempt);
-        self.missing.remove(&FileSet::Attempt(attempt));
-        let Some(set) = self.sets.remove(&FileSet::Attempt(attempt)).filter(|set| set.is_used) else { return };
-        let downloads = self.downloads.len();
-        for blob in set.contents.into_keys() {
-            if let Some(users) = self.users.get_mut(&blob) {
-                *users -= 1;
-                if *users == 0 {
-                    self.users.remove(&blob);
-                    // Nobody waits for this content any more. Pieces that still come are thrown away.
+        self.attempt_sets.remove(&attempt);
+        self.waiting_attempts.remove(&attempt);
+        self.missing_blobs.remove(&FileSetId::Attempt(attempt));
+        let Some(set) = self.file_sets.remove(&FileSetId::Attempt(attempt)).filter(|set| set.is_ref_counted) else {
+            return;
+        };
+        let download_count = self.downloads.len();
+        for blob in set.blobs.into_keys() {
+            if let Some(ref_count) = self.ref_counts.get_mut(&blob) {
+                *ref_count -= 1;
+                if *ref_count == 0 {
+                    self.ref_counts.remove(&blob);
+                    // No attempt needs this blob anymore. Chunks that still arrive are discarded.
                     self.downloads.remove(&blob);
                 }
             }
         }
-        if self.downloads.len() < downloads {
-            self.queue.retain(|queued| self.downloads.contains_key(queued));
+        if self.downloads.len() < download_count {
+            self.request_queue.retain(|queued| self.downloads.contains_key(queued));
         }
     }
 
-    fn ask(&mut self) {
-        while self.asked.len() < MAX_ASKED && self.asked_bytes < MAX_ASKED_BYTES {
-            let (Some(blob), Some(store)) = (self.queue.front().copied(), self.stores.last()) else { return };
+    /// Requests chunks of the queued blobs until an in-flight limit is reached.
+    fn request_chunks(&mut self) {
+        while self.in_flight.len() < MAX_IN_FLIGHT_CHUNKS && self.in_flight_bytes < MAX_IN_FLIGHT_BYTES {
+            let (Some(blob), Some(store)) = (self.request_queue.front().copied(), self.stores.last()) else { return };
             let Some(download) = self.downloads.get_mut(&blob) else { return };
-            if download.incoming.is_none() {
-                match store.begin(blob) {
-                    Ok(incoming) => download.incoming = Some(incoming),
-                    // Downloads under way close their files as they end, which makes room.
-                    Err(error) if room::is_short(&error) && !self.asked.is_empty() => return,
+            if download.partial.is_none() {
+                match store.create_partial(blob) {
+                    Ok(partial) => download.partial = Some(partial),
+                    // The host is out of file descriptors or memory. Retry after an active download has finished and
+                    // closed its file.
+                    Err(error) if capacity::is_resource_shortage(&error) && !self.in_flight.is_empty() => return,
                     Err(error) => {
-                        self.move_on(blob, &error);
+                        self.switch_store(blob, &error);
                         continue;
                     }
                 }
             }
-            let bytes = (download.bytes - download.asked).min(MAX_PIECE_BYTES);
+            let requested_bytes = (download.total_bytes - download.requested_bytes).min(MAX_BLOB_CHUNK_BYTES);
             let stream = self.next_stream;
-            let offset = download.asked;
+            let offset = download.requested_bytes;
             self.next_stream += 1;
-            download.asked += bytes;
-            if download.asked == download.bytes {
-                self.queue.pop_front();
+            download.requested_bytes += requested_bytes;
+            if download.requested_bytes == download.total_bytes {
+                self.request_queue.pop_front();
             }
-            self.asked.insert(stream, Asked { blob, bytes, received: 0 });
-            self.asked_bytes += bytes;
-            self.told.push(Told::Want { stream, blob, offset, bytes });
+            self.in_flight.insert(stream, ChunkRequest { blob, requested_bytes, received_bytes: 0 });
+            self.in_flight_bytes += requested_bytes;
+            self.events.push(FetchEvent::RequestChunk { stream, blob, offset, bytes: requested_bytes });
         }
     }
 }
 
-impl Download {
-    fn new(first_stream: u64, bytes: u64) -> Self {
-        Self { first_stream, bytes, asked: 0, incoming: None, received: 0 }
+impl BlobDownload {
+    fn new(first_stream: u64, total_bytes: u64) -> Self {
+        Self { first_stream, total_bytes, requested_bytes: 0, partial: None, received_bytes: 0 }
     }
 }
 
-fn named(folder: &Path, error: &io::Error) -> String {
-    format!("{}: {error}", folder.display())
+fn format_store_error(dir: &Path, error: &io::Error) -> String {
+    format!("{}: {error}", dir.display())
 }
 
-impl Set {
-    fn extend(&mut self, entries: Vec<Entry>) {
+impl FileSetState {
+    fn extend(&mut self, entries: Vec<FileEntry>) {
         for entry in &entries {
-            self.contents.extend(content(entry));
-            self.problem = self.problem.take().or_else(|| entry.problem().filter(|_| !is_inside(&entry.place)));
+            self.blobs.extend(required_blob(entry));
+            self.validation_error = self
+                .validation_error
+                .take()
+                .or_else(|| entry.validation_error().filter(|_| !is_safe_relative_path(&entry.path)));
         }
         Arc::make_mut(&mut self.entries).extend(entries);
     }
 }
 
-/// Returns the content that must be fetched for an entry, and its length. An empty file needs none.
-fn content(entry: &Entry) -> Option<(BlobId, u64)> {
+/// Returns the blob that an entry needs and its size in bytes. Returns `None` if there is nothing to download, as for
+/// an empty file.
+fn required_blob(entry: &FileEntry) -> Option<(BlobId, u64)> {
     match entry.kind {
-        EntryKind::File { bytes: bytes @ 1.., content: Content::Blob(blob) } => Some((blob, bytes)),
+        FileEntryKind::File { bytes: bytes @ 1.., content: ContentSource::Blob(blob) } => Some((blob, bytes)),
         _ => None,
     }
 }

@@ -1,50 +1,50 @@
-//! The requests to the thread that fetches inputs, and its replies.
+//! The commands that the fetch thread receives, and the events that it emits.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use titan_proto::files::{BlobId, Entry, FileSet};
+use titan_proto::files::{BlobId, FileEntry, FileSetId};
 use titan_proto::id::AttemptId;
-use titan_proto::message::Outcome;
+use titan_proto::message::AttemptOutcome;
 
-/// Entries for one task's folder, and the folders that hold their contents.
+/// The inputs of an attempt, once all of their blobs are available on this host.
 #[derive(Debug, Clone, Default)]
-pub struct Staged {
-    /// The inputs of all tasks of the job, sorted by path.
-    pub shared: Option<Arc<Vec<Entry>>>,
-    /// The inputs of this task alone.
-    pub own: Arc<Vec<Entry>>,
-    /// The pieces of this task's stdin, if that is a chunk of a split file.
-    pub chunk: Vec<Entry>,
-    /// Folders of the stores. Each content is in one of them.
-    pub stores: Vec<PathBuf>,
+pub struct StagedInputs {
+    /// The inputs that all tasks of the job share, sorted by path.
+    pub shared_inputs: Option<Arc<Vec<FileEntry>>>,
+    /// The inputs that are specific to this task.
+    pub task_inputs: Arc<Vec<FileEntry>>,
+    /// The segments of the task's stdin, if the task reads a chunk of a split file.
+    pub stdin_segments: Vec<FileEntry>,
+    /// The blob store directories. Each required blob is in one of them.
+    pub store_dirs: Vec<PathBuf>,
 }
 
-/// Order from the deciding thread.
+/// A command from the agent's event loop to the fetch thread.
 #[derive(Debug)]
-#[expect(missing_docs, reason = "the fields are what their names say")]
-pub enum Order {
-    /// Adds entries to a set.
-    Files { set: FileSet, entries: Vec<Entry> },
-    /// Fetches the sets that an attempt needs.
-    Stage { attempt: AttemptId, sets: Vec<FileSet> },
-    /// Passes on bytes of a piece that was asked for.
-    Bytes { stream: u64, data: Bytes },
-    /// Ends a piece, with the reason if it doesn't come.
-    Piece { stream: u64, failure: Option<String> },
-    /// Releases the files of an attempt that is over.
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
+pub enum FetchCommand {
+    /// Adds entries to a file set.
+    AddEntries { set: FileSetId, entries: Vec<FileEntry> },
+    /// Downloads the missing blobs of the file sets that an attempt needs.
+    Stage { attempt: AttemptId, sets: Vec<FileSetId> },
+    /// Delivers data for a requested chunk.
+    ChunkData { stream: u64, data: Bytes },
+    /// Ends a chunk's stream. `failure` is set if the manager could not send the chunk.
+    ChunkFinished { stream: u64, failure: Option<String> },
+    /// Releases the files of a finished attempt.
     Release { attempt: AttemptId },
     /// Deletes a directory tree.
     Delete(PathBuf),
 }
 
-/// News for the deciding thread.
+/// An event from the fetch thread to the agent's event loop.
 #[derive(Debug)]
-#[expect(missing_docs, reason = "the fields are what their names say")]
-pub enum Told {
-    /// Requests a piece from the manager.
-    Want { stream: u64, blob: BlobId, offset: u64, bytes: u64 },
-    /// Reports that all files of an attempt are here, or the attempt's outcome if they can't be had.
-    Staged { attempt: AttemptId, staged: Result<Staged, Outcome> },
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
+pub enum FetchEvent {
+    /// Requests a chunk of a blob from the manager.
+    RequestChunk { stream: u64, blob: BlobId, offset: u64, bytes: u64 },
+    /// Reports that an attempt's inputs are available, or the attempt's outcome if they could not be fetched.
+    Staged { attempt: AttemptId, result: Result<StagedInputs, AttemptOutcome> },
 }

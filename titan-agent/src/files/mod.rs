@@ -1,27 +1,30 @@
-//! Files of commands' tasks. Contents are fetched from the manager once and kept. They are put into a task's folder before it
-//! starts, and the outputs that a task declares are sent after it has ended.
+//! Input and output files of command tasks.
+//!
+//! The agent downloads each distinct file content (a blob) from the manager once and caches it. It copies a task's inputs
+//! into the task directory before the task starts, and sends the declared outputs after the task exits.
 //!
 //! # Layout
-//! - this file: the thread that fetches, so that no disk holds up the deciding thread; `messages`: its requests and replies.
-//! - `fetch`: which contents are missing, and what is asked for next.
-//! - `blobs`: the contents that are kept on this host.
-//! - `place`: puts one entry into a task directory; `stamp`: detects changes by metadata.
-//! - `workspace`: a task directory that knows its inputs; `pool`: reuses them within a batch; `parked`: across batches.
-//! - `changes`: what a task has written, and which of that is a cache; `start_marker`: finds that out after a crash.
-//! - `collect`: finds the outputs that a task declared; [`archive`]: directory trees as a stream.
-//! - `kept`: files that were not downloaded; `caches`: those of them that successors get.
+//! - `fetch` downloads missing blobs on a dedicated thread. `messages` defines that thread's commands and events.
+//! - `blobs` stores the downloaded blobs.
+//! - `materialize` creates inputs in a task directory.
+//! - `workspace` tracks the inputs in a task directory, using the metadata snapshots from `stamp`.
+//! - `pool` reuses workspaces within a batch, and `project_cache` reuses them across batches.
+//! - `changes` lists and classifies the files that a task wrote. `start_marker` recovers that list after a crash.
+//! - `collect` finds a task's declared outputs, and [`archive`] serializes directory trees.
+//! - `retained` stores the files that the manager did not download.
+//! - `build_caches` sends the changes in directories such as `target/`, for use by dependent tasks.
 
 pub mod archive;
 pub(crate) mod blobs;
-pub(crate) mod caches;
+pub(crate) mod build_caches;
 pub(crate) mod changes;
 pub(crate) mod collect;
 mod fetch;
-pub(crate) mod kept;
+pub(crate) mod materialize;
 mod messages;
-pub(crate) mod parked;
-pub(crate) mod place;
 pub(crate) mod pool;
+pub(crate) mod project_cache;
+pub(crate) mod retained;
 pub(crate) mod stamp;
 pub(crate) mod start_marker;
 pub(crate) mod workspace;
@@ -30,23 +33,26 @@ use std::path::PathBuf;
 use std::sync::mpsc::{self, Sender};
 use std::thread;
 
-pub(crate) use blobs::clean_up;
-pub use blobs::path_of as blob_path;
-pub use fetch::Fetcher;
-pub use messages::{Order, Staged, Told};
+pub use blobs::blob_path;
+pub(crate) use blobs::remove_partial_blobs;
+pub use fetch::BlobFetcher;
+pub use messages::{FetchCommand, FetchEvent, StagedInputs};
 
-/// Starts the thread that fetches. It carries out one order after the other, until nobody can send more. Contents are kept beside the
-/// agent's own file, or in one of the `scratch` folders if that place can't be had or is full.
-pub(crate) fn start(
+/// Spawns the fetch thread, which keeps disk I/O off the agent's event loop. The thread handles commands in order, and
+/// exits when all senders are dropped.
+///
+/// Blobs are stored next to the agent's executable. If that directory is unavailable or full, they are stored in one of
+/// the `scratch_dirs`.
+pub(crate) fn spawn_fetch_thread(
     host: String,
     cache_bytes: u64,
-    scratch: Vec<PathBuf>,
-    tell: impl Fn(Told) + Send + 'static,
-) -> std::io::Result<Sender<Order>> {
-    let (orders, ordered) = mpsc::channel();
+    scratch_dirs: Vec<PathBuf>,
+    on_event: impl Fn(FetchEvent) + Send + 'static,
+) -> std::io::Result<Sender<FetchCommand>> {
+    let (sender, receiver) = mpsc::channel();
     thread::Builder::new().name("files".to_owned()).spawn(move || {
-        let mut fetcher = Fetcher::new(host, blobs::places(scratch), cache_bytes);
-        ordered.into_iter().flat_map(|order| fetcher.handle(order)).for_each(tell);
+        let mut fetcher = BlobFetcher::new(host, blobs::candidate_dirs(scratch_dirs), cache_bytes);
+        receiver.into_iter().flat_map(|command| fetcher.handle(command)).for_each(on_event);
     })?;
-    Ok(orders)
+    Ok(sender)
 }

@@ -1,4 +1,7 @@
-//! Decides when a task gets an idle task directory, when it makes a new copy of its inputs, and when it waits for disk space.
+//! Reuses workspaces between the tasks of a batch.
+//!
+//! The pool decides whether a task takes an idle workspace, copies its inputs into a new one, or waits for a workspace
+//! or for disk space.
 
 use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
@@ -6,180 +9,198 @@ use std::time::{Duration, Instant};
 
 use titan_platform::sync::lock;
 use titan_proto::command::ProjectId;
-use titan_proto::files::{Entry, EntryKind};
+use titan_proto::files::{FileEntry, FileEntryKind};
 
-use super::workspace::Workspace;
+use super::workspace::TaskWorkspace;
 use crate::cache;
 
-/// Maximum time between two checks whether a waiting task was stopped.
+/// Maximum interval between checks of whether a waiting task was stopped.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Estimated cost of a copy.
+/// Assumed throughput for estimating how long a copy takes.
 const COPY_BYTES_PER_SECOND: f64 = 1e9;
 const COPY_TIME_PER_FILE: Duration = Duration::from_micros(40);
-/// A copy that takes less time is made at once, in parallel with others.
-const CHEAP_COPY: Duration = Duration::from_millis(10);
+/// Copies that are estimated to take at least this long run one at a time. Cheaper copies start immediately.
+const EXPENSIVE_COPY_THRESHOLD: Duration = Duration::from_millis(10);
 /// Inputs below this size are copied without checking the free space.
-const MIN_CHECKED_BYTES: u64 = 1 << 20;
+const MIN_SPACE_CHECK_BYTES: u64 = 1 << 20;
 
-/// The task directories of an agent.
+/// The idle workspaces of an agent, and admission control for creating new ones.
 #[derive(Debug, Default)]
-pub(crate) struct Pool {
-    state: Mutex<State>,
-    changed: Condvar,
+pub(crate) struct WorkspacePool {
+    state: Mutex<WorkspacePoolState>,
+    permit_released: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct State {
-    /// The most recently used one is last.
-    idle: Vec<(Option<ProjectId>, Workspace)>,
-    /// Number of attempts that will release their directories.
-    busy: usize,
-    most_busy: usize,
-    /// Bytes that are about to be copied.
+struct WorkspacePoolState {
+    /// The idle workspaces, least recently used first.
+    idle: Vec<(Option<ProjectId>, TaskWorkspace)>,
+    /// Number of attempts that hold a permit and will eventually release a workspace.
+    active_permits: usize,
+    /// The highest value of `active_permits` so far, which limits the number of idle workspaces.
+    peak_permits: usize,
+    /// Total size of the copies in progress.
     copying_bytes: u64,
-    is_copying_shared: bool,
-    /// Total time that tasks have waited for an idle directory since the last copy. A new copy is made once this reaches its cost,
-    /// so short tasks share few copies, and long ones soon have one each.
-    waited: Duration,
+    is_expensive_copy_running: bool,
+    /// Total time that tasks have waited since the last expensive copy. Another copy starts once this reaches the
+    /// copy's estimated duration. Short tasks therefore share a few workspaces, while long tasks soon get one each.
+    total_wait: Duration,
 }
 
-/// What an attempt needs.
-pub(crate) struct Demand<'a> {
-    pub(crate) shared: Option<&'a Arc<Vec<Entry>>>,
+/// Describes the workspace that an attempt needs.
+pub(crate) struct WorkspaceRequest<'a> {
+    pub(crate) shared_inputs: Option<&'a Arc<Vec<FileEntry>>>,
     pub(crate) shared_bytes: u64,
-    pub(crate) own_bytes: u64,
+    pub(crate) task_bytes: u64,
     pub(crate) project: Option<ProjectId>,
-    /// The directory in which the task directory will be.
-    pub(crate) parent: &'a Path,
-    /// True if the last copy failed for lack of space.
-    pub(crate) was_full: bool,
+    /// The directory in which the workspace will be created.
+    pub(crate) parent_dir: &'a Path,
+    /// Whether the attempt's previous copy failed because the disk was full.
+    pub(crate) was_disk_full: bool,
 }
 
-/// The right to use a task directory.
+/// Permission to use a workspace. Dropping the permit wakes the waiting attempts.
 #[derive(Debug)]
-pub(crate) struct Permit {
-    pool: Arc<Pool>,
+pub(crate) struct WorkspacePermit {
+    pool: Arc<WorkspacePool>,
     copying_bytes: u64,
-    is_copying_shared: bool,
+    is_expensive_copy: bool,
 }
 
-pub(crate) fn total_bytes(entries: &[Entry]) -> u64 {
-    entries.iter().map(|entry| if let EntryKind::File { bytes, .. } = entry.kind { bytes } else { 0 }).sum()
+pub(crate) fn total_bytes(entries: &[FileEntry]) -> u64 {
+    entries.iter().map(|entry| if let FileEntryKind::File { bytes, .. } = entry.kind { bytes } else { 0 }).sum()
 }
 
-impl Pool {
-    /// Waits until the attempt may proceed, with an idle directory or with a new one. `keeps_waiting` is told whether the cause is
-    /// disk space; if it returns false, this returns `None`.
+impl WorkspacePool {
+    /// Blocks until the attempt may proceed. Returns a permit and, if one can be reused, an idle workspace. Without
+    /// one, the caller creates a new workspace.
+    ///
+    /// Calls `should_keep_waiting` before each wait, passing whether the cause is a lack of disk space. Returns `None`
+    /// if the callback returns false.
     pub(crate) fn acquire(
         self: &Arc<Self>,
-        demand: &Demand<'_>,
-        mut keeps_waiting: impl FnMut(bool) -> bool,
-    ) -> Option<(Permit, Option<Workspace>)> {
-        let files = demand.shared.map_or(0, |shared| shared.len() as u32);
-        let cost =
-            Duration::from_secs_f64(demand.shared_bytes as f64 / COPY_BYTES_PER_SECOND) + COPY_TIME_PER_FILE * files;
+        request: &WorkspaceRequest<'_>,
+        mut should_keep_waiting: impl FnMut(bool) -> bool,
+    ) -> Option<(WorkspacePermit, Option<TaskWorkspace>)> {
+        let file_count = request.shared_inputs.map_or(0, |shared_inputs| shared_inputs.len() as u32);
+        let copy_time = Duration::from_secs_f64(request.shared_bytes as f64 / COPY_BYTES_PER_SECOND)
+            + COPY_TIME_PER_FILE * file_count;
         let mut state = lock(&self.state);
-        let busy_when_full = demand.was_full.then_some(state.busy);
+        let permits_at_disk_full = request.was_disk_full.then_some(state.active_permits);
         loop {
-            let reusable = state.find_idle(demand);
-            let bytes = demand.own_bytes + if reusable.is_some() { 0 } else { demand.shared_bytes };
-            let is_still_full = reusable.is_none() && busy_when_full.is_some_and(|busy| state.busy >= busy);
-            let lacks_space = is_still_full || !has_space(demand.parent, bytes, state.copying_bytes);
-            if lacks_space && let Some(unneeded) = (0..state.idle.len()).find(|index| Some(*index) != reusable) {
-                cache::remove(&state.idle.remove(unneeded).1.path);
+            let reusable_index = state.find_idle(request);
+            let copy_bytes = request.task_bytes + if reusable_index.is_some() { 0 } else { request.shared_bytes };
+            let is_still_full =
+                reusable_index.is_none() && permits_at_disk_full.is_some_and(|permits| state.active_permits >= permits);
+            let lacks_space = is_still_full || !has_space(request.parent_dir, copy_bytes, state.copying_bytes);
+            if lacks_space
+                && let Some(unneeded_index) = (0..state.idle.len()).find(|index| Some(*index) != reusable_index)
+            {
+                cache::force_remove(&state.idle.remove(unneeded_index).1.path);
                 continue;
             }
-            let is_expensive = reusable.is_none() && cost >= CHEAP_COPY;
-            let may_copy = !is_expensive || (!state.is_copying_shared && state.waited >= cost);
-            // Without another attempt that frees space or a directory, waiting is pointless.
-            if state.busy == 0 || (may_copy && !lacks_space) {
-                state.add_busy();
-                state.copying_bytes += bytes;
+            let is_expensive = reusable_index.is_none() && copy_time >= EXPENSIVE_COPY_THRESHOLD;
+            let may_copy = !is_expensive || (!state.is_expensive_copy_running && state.total_wait >= copy_time);
+            // Never wait if no attempt is active, because nothing would free a workspace or disk space.
+            if state.active_permits == 0 || (may_copy && !lacks_space) {
+                state.add_permit();
+                state.copying_bytes += copy_bytes;
                 if is_expensive {
-                    state.is_copying_shared = true;
-                    state.waited = Duration::ZERO;
+                    state.is_expensive_copy_running = true;
+                    state.total_wait = Duration::ZERO;
                 }
-                let permit = Permit { pool: Arc::clone(self), copying_bytes: bytes, is_copying_shared: is_expensive };
-                return Some((permit, reusable.map(|index| state.idle.remove(index).1)));
+                let permit = WorkspacePermit {
+                    pool: Arc::clone(self),
+                    copying_bytes: copy_bytes,
+                    is_expensive_copy: is_expensive,
+                };
+                return Some((permit, reusable_index.map(|index| state.idle.remove(index).1)));
             }
             drop(state);
-            if !keeps_waiting(lacks_space) {
+            if !should_keep_waiting(lacks_space) {
                 return None;
             }
             let started = Instant::now();
-            state =
-                self.changed.wait_timeout(lock(&self.state), POLL_INTERVAL).unwrap_or_else(PoisonError::into_inner).0;
-            if !state.is_copying_shared {
-                state.waited += started.elapsed();
+            state = self
+                .permit_released
+                .wait_timeout(lock(&self.state), POLL_INTERVAL)
+                .unwrap_or_else(PoisonError::into_inner)
+                .0;
+            if !state.is_expensive_copy_running {
+                state.total_wait += started.elapsed();
             }
         }
     }
 
-    pub(crate) fn has_idle(&self, demand: &Demand<'_>) -> bool {
-        lock(&self.state).find_idle(demand).is_some()
+    pub(crate) fn has_idle(&self, request: &WorkspaceRequest<'_>) -> bool {
+        lock(&self.state).find_idle(request).is_some()
     }
 
-    /// Admits an attempt that already has a directory.
-    pub(crate) fn admit(self: &Arc<Self>) -> Permit {
-        lock(&self.state).add_busy();
-        Permit { pool: Arc::clone(self), copying_bytes: 0, is_copying_shared: false }
+    /// Returns a permit for an attempt that already has a workspace.
+    pub(crate) fn acquire_without_waiting(self: &Arc<Self>) -> WorkspacePermit {
+        lock(&self.state).add_permit();
+        WorkspacePermit { pool: Arc::clone(self), copying_bytes: 0, is_expensive_copy: false }
     }
 
-    /// Takes all idle directories of synced projects.
-    pub(crate) fn drain_projects(&self) -> Vec<(ProjectId, Workspace)> {
+    /// Empties the pool, and returns the idle workspaces that belong to synced projects.
+    pub(crate) fn drain_projects(&self) -> Vec<(ProjectId, TaskWorkspace)> {
         let idle = std::mem::take(&mut lock(&self.state).idle);
         idle.into_iter().filter_map(|(project, workspace)| Some((project?, workspace))).collect()
     }
 }
 
-impl State {
-    fn add_busy(&mut self) {
-        self.busy += 1;
-        self.most_busy = self.most_busy.max(self.busy);
+impl WorkspacePoolState {
+    fn add_permit(&mut self) {
+        self.active_permits += 1;
+        self.peak_permits = self.peak_permits.max(self.active_permits);
     }
 
-    fn find_idle(&self, demand: &Demand<'_>) -> Option<usize> {
-        let shared = demand.shared?;
-        let same = self.idle.iter().rposition(|(_, idle)| Arc::ptr_eq(&idle.shared, shared));
-        same.or_else(|| self.idle.iter().rposition(|(project, _)| project.is_some() && *project == demand.project))
+    /// Returns the index of an idle workspace with the same shared inputs, or else of one from the same project.
+    fn find_idle(&self, request: &WorkspaceRequest<'_>) -> Option<usize> {
+        let shared_inputs = request.shared_inputs?;
+        let exact_match =
+            self.idle.iter().rposition(|(_, workspace)| Arc::ptr_eq(&workspace.shared_inputs, shared_inputs));
+        exact_match
+            .or_else(|| self.idle.iter().rposition(|(project, _)| project.is_some() && *project == request.project))
     }
 }
 
-/// Returns true if a copy fits beside those in progress, with a margin for the outputs of running tasks.
-fn has_space(directory: &Path, bytes: u64, copying_bytes: u64) -> bool {
+/// Returns true if `bytes` fit on the disk in addition to the copies in progress, with a margin for the outputs of
+/// running tasks.
+fn has_space(dir: &Path, bytes: u64, copying_bytes: u64) -> bool {
     let fits =
-        |free: rustix::fs::StatVfs| free.f_bavail.saturating_mul(free.f_frsize) >= copying_bytes + bytes + bytes / 8;
-    bytes < MIN_CHECKED_BYTES || rustix::fs::statvfs(directory).map_or(true, fits)
+        |stats: rustix::fs::StatVfs| stats.f_bavail.saturating_mul(stats.f_frsize) >= copying_bytes + bytes + bytes / 8;
+    bytes < MIN_SPACE_CHECK_BYTES || rustix::fs::statvfs(dir).map_or(true, fits)
 }
 
-impl Permit {
-    /// Notes that the inputs are copied.
+impl WorkspacePermit {
+    /// Records that the attempt has finished copying its inputs.
     pub(crate) fn finish_copying(&mut self) {
         let mut state = lock(&self.pool.state);
         state.copying_bytes -= std::mem::take(&mut self.copying_bytes);
-        state.is_copying_shared &= !std::mem::take(&mut self.is_copying_shared);
+        state.is_expensive_copy_running &= !std::mem::take(&mut self.is_expensive_copy);
     }
 
-    /// Returns true if another attempt will release a directory.
-    pub(crate) fn has_others(&self) -> bool {
+    /// Returns true if another workspace is active or idle, so that waiting can free disk space.
+    pub(crate) fn has_other_workspaces(&self) -> bool {
         let state = lock(&self.pool.state);
-        state.busy > 1 || !state.idle.is_empty()
+        state.active_permits > 1 || !state.idle.is_empty()
     }
 
-    /// Makes a directory that holds only shared inputs available to other attempts.
-    pub(crate) fn release(self, project: Option<ProjectId>, workspace: Workspace) {
+    /// Returns a workspace to the pool. The workspace must contain only shared inputs.
+    pub(crate) fn release(self, project: Option<ProjectId>, workspace: TaskWorkspace) {
         let mut state = lock(&self.pool.state);
         state.idle.push((project, workspace));
-        let oldest = (state.idle.len() > state.most_busy).then(|| state.idle.remove(0));
+        let evicted = (state.idle.len() > state.peak_permits).then(|| state.idle.remove(0));
         drop(state);
-        oldest.iter().for_each(|(_, workspace)| cache::remove(&workspace.path));
+        evicted.iter().for_each(|(_, workspace)| cache::force_remove(&workspace.path));
     }
 }
 
-impl Drop for Permit {
+impl Drop for WorkspacePermit {
     fn drop(&mut self) {
         self.finish_copying();
-        lock(&self.pool.state).busy -= 1;
-        self.pool.changed.notify_all();
+        lock(&self.pool.state).active_permits -= 1;
+        self.pool.permit_released.notify_all();
     }
 }

@@ -1,4 +1,4 @@
-//! Detects changes to a file: by its metadata or, where that proves nothing, by its content.
+//! Detects changes to a file by comparing its metadata, or its content if the metadata is inconclusive.
 
 use std::fs::{File, Metadata};
 use std::io;
@@ -9,30 +9,31 @@ use serde::{Deserialize, Serialize};
 use titan_proto::files::BlobId;
 
 use super::blobs;
-use super::place::path;
+use super::materialize::as_path;
 
 /// Seconds and nanoseconds on the file system's clock.
 pub(super) type FileTime = [i64; 2];
 
-/// Metadata that changes with a file. The manifests of parked projects store the fields in this order.
+/// A snapshot of the metadata that changes when a file is modified.
+///
+/// Manifests in the project cache store the fields in this order.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Stamp {
+pub(crate) struct MetadataStamp {
     pub(super) inode: u64,
     pub(super) bytes: u64,
-    pub(super) modified: FileTime,
-    /// The status change time.
-    pub(super) changed: FileTime,
+    pub(super) mtime: FileTime,
+    pub(super) ctime: FileTime,
 }
 
-pub(crate) fn stamp(metadata: &Metadata) -> Stamp {
-    Stamp {
+pub(crate) fn stamp_of(metadata: &Metadata) -> MetadataStamp {
+    MetadataStamp {
         inode: metadata.ino(),
         bytes: metadata.len(),
-        modified: [metadata.mtime(), metadata.mtime_nsec()],
-        changed: [metadata.ctime(), metadata.ctime_nsec()],
+        mtime: [metadata.mtime(), metadata.mtime_nsec()],
+        ctime: [metadata.ctime(), metadata.ctime_nsec()],
     }
 }
 
-pub(super) fn hash_of(root: &Path, place: &[u8]) -> io::Result<BlobId> {
-    blobs::hash_of(&File::open(root.join(path(place)))?)
+pub(super) fn hash_path(root: &Path, rel_path: &[u8]) -> io::Result<BlobId> {
+    blobs::hash_file(&File::open(root.join(as_path(rel_path)))?)
 }

@@ -1,6 +1,8 @@
-//! The file from which another process can tell a task's changes from its inputs, if the agent is killed.
+//! The start marker: a file that lets another process distinguish a task's changes from its inputs if the agent is
+//! killed.
 //!
-//! Its modification time is when the inputs were complete. Where timestamps miss writes, it contains the inputs' hashes.
+//! The marker's modification time records when the inputs were ready. On file systems whose timestamps can miss writes,
+//! the marker also contains the hashes of the inputs.
 
 use std::fs::{self, Metadata};
 use std::io;
@@ -8,30 +10,32 @@ use std::path::Path;
 
 use titan_collections::SortedMap;
 use titan_proto::codec;
-use titan_proto::files::{BlobId, Entry};
+use titan_proto::files::{BlobId, FileEntry};
 
-use super::changes::{Change, ChangeList, walk};
-use super::stamp::{Stamp, hash_of, stamp};
+use super::changes::{ChangeCollector, FileChange, walk};
+use super::stamp::{MetadataStamp, hash_path, stamp_of};
 
-pub(super) fn write_hashes<'e>(marker: &Path, inputs: impl Iterator<Item = &'e Entry>) -> io::Result<()> {
-    let hashes: SortedMap<&[u8], BlobId> = inputs.filter_map(|input| Some((&input.place[..], input.blob()?))).collect();
-    fs::write(marker, codec::encode_long(&hashes).map_err(io::Error::other)?)
+pub(super) fn write_hashes<'e>(marker: &Path, inputs: impl Iterator<Item = &'e FileEntry>) -> io::Result<()> {
+    let hashes: SortedMap<&[u8], BlobId> = inputs.filter_map(|input| Some((&input.path[..], input.blob()?))).collect();
+    fs::write(marker, codec::encode_large(&hashes).map_err(io::Error::other)?)
 }
 
-/// Returns what a task has written in a directory. Without a marker, that is everything.
-pub(crate) fn changes_since(marker: &Path, directory: &Path) -> Vec<Change> {
-    let started = fs::metadata(marker).ok().map(|marker| stamp(&marker).modified);
+/// Returns the changes in `task_dir` since `marker` was written. If the marker is missing, every file counts as
+/// changed.
+pub(crate) fn changes_since(marker: &Path, task_dir: &Path) -> Vec<FileChange> {
+    let start_time = fs::metadata(marker).ok().map(|metadata| stamp_of(&metadata).mtime);
     let hashes: SortedMap<Vec<u8>, BlobId> =
-        fs::read(marker).ok().and_then(|bytes| codec::decode_long(&bytes).ok()).unwrap_or_default();
-    let is_written = |place: &[u8], metadata: &Metadata| {
-        let Stamp { modified, changed, .. } = stamp(metadata);
-        started.is_none_or(|started| changed > started || modified >= started)
-            || (metadata.is_file() && hashes.get(place).is_some_and(|it| hash_of(directory, place).ok() != Some(*it)))
+        fs::read(marker).ok().and_then(|bytes| codec::decode_large(&bytes).ok()).unwrap_or_default();
+    let is_modified = |rel_path: &[u8], metadata: &Metadata| {
+        let MetadataStamp { mtime, ctime, .. } = stamp_of(metadata);
+        start_time.is_none_or(|start_time| ctime > start_time || mtime >= start_time)
+            || (metadata.is_file()
+                && hashes.get(rel_path).is_some_and(|expected| hash_path(task_dir, rel_path).ok() != Some(*expected)))
     };
-    let mut changes = ChangeList::new(directory, []);
-    walk(directory, |place, metadata| {
-        if is_written(place, metadata) {
-            changes.add(place, metadata);
+    let mut changes = ChangeCollector::new(task_dir, []);
+    walk(task_dir, |rel_path, metadata| {
+        if is_modified(rel_path, metadata) {
+            changes.add(rel_path, metadata);
         }
     });
     changes.finish().0

@@ -1,11 +1,14 @@
-//! A task directory that knows which of its files are unchanged inputs.
+//! Tracks which files in a task directory are unmodified inputs, so that the directory can be reused.
 //!
-//! After a task, one scan of the metadata finds what the task has created, changed or deleted. Undoing just that makes the
-//! directory ready for the next task, so the shared inputs are copied once per concurrent task and not once per task.
-//! Hard links would let a task corrupt the cache, and overlays need privileges.
+//! After a task exits, one metadata scan finds the files that it created, modified or deleted. Reverting only those
+//! changes prepares the directory for the next task. A job's shared inputs are therefore copied once per concurrent
+//! task instead of once per task. The alternatives do not work: hard links would let a task corrupt the blob store, and
+//! overlay mounts need privileges.
 //!
-//! Content is compared where metadata proves nothing: on a file system that does not record mapped writes, and for a file
-//! that was copied in the same clock tick in which the task started.
+//! Metadata is inconclusive in two cases, in which the scan compares hashes instead:
+//!
+//! - The file system does not update timestamps for writes through `mmap`.
+//! - The file was copied in the same clock tick in which the task started.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, DirBuilder, File, Metadata, Permissions};
@@ -20,72 +23,85 @@ use std::time::Duration;
 use titan_collections::SortedSet;
 use titan_platform::machine;
 use titan_platform::timestamps;
-use titan_proto::command::CHECKPOINT_ARCHIVE;
-use titan_proto::files::{Content, Entry, EntryKind, parents};
+use titan_proto::command::CHECKPOINT_ARCHIVE_PATH;
+use titan_proto::files::{ContentSource, FileEntry, FileEntryKind, parent_dirs};
 
-use super::archive::{UMASK, join};
-use super::changes::{Caches, Change, ChangeList, is_disposable, walk};
-use super::place::{self, PlaceError, path};
-use super::stamp::{FileTime, Stamp, hash_of, stamp};
+use super::archive::{UMASK, join_path};
+use super::changes::{BuildCacheRoots, ChangeCollector, FileChange, is_disposable, walk};
+use super::materialize::{self, MaterializeError, as_path};
+use super::stamp::{FileTime, MetadataStamp, hash_path, stamp_of};
 use super::start_marker;
 use crate::cache;
 
-/// Number of files from which a copy is split between threads, and the maximum number of those.
+/// Minimum number of files for which copying is split across threads.
 const MIN_PARALLEL_FILES: usize = 256;
 const MAX_COPY_THREADS: u32 = 4;
-/// Size of the inputs from which waiting for the next clock tick is faster than comparing their content.
-const MAX_COMPARED_BYTES: u64 = 1 << 20;
-/// Maximum time to wait for that tick.
-const MAX_TICK_MS: u32 = 20;
+/// Maximum total size of the inputs that are hashed because they were copied in the current clock tick. Above this
+/// size, waiting for the next tick is faster.
+const MAX_HASHED_BYTES: u64 = 1 << 20;
+/// Maximum time to wait for the next tick of the file system's clock.
+const MAX_TICK_WAIT_MS: u32 = 20;
 
-/// The stamp of a directory that is not an input, but was created to hold one or an output.
-const IMPLIED: Stamp = Stamp { inode: 0, bytes: 0, modified: [0; 2], changed: [0; 2] };
+/// The placeholder stamp of an implied directory, which was created only to hold an input or an output.
+const IMPLIED_DIR_STAMP: MetadataStamp = MetadataStamp { inode: 0, bytes: 0, mtime: [0; 2], ctime: [0; 2] };
 
-/// A task directory.
+/// A task directory, and the state of the inputs that were copied into it.
 #[derive(Debug)]
-pub(crate) struct Workspace {
+pub(crate) struct TaskWorkspace {
     pub(crate) path: PathBuf,
-    /// The shared inputs, sorted by path.
-    pub(super) shared: Arc<Vec<Entry>>,
-    /// The stamp of each shared input's copy; `None` if it has to be created.
-    pub(super) stamps: Vec<Option<Stamp>>,
-    /// The task's own inputs, and the directories that Titan created for it.
-    own: HashMap<Vec<u8>, (Entry, Stamp)>,
-    /// The caches among those inputs.
-    caches: Vec<Vec<u8>>,
-    /// While a task runs: the status change time from which a file can be modified without getting a new stamp.
-    untrusted_from: Option<FileTime>,
+    /// The inputs that all tasks of the job share, sorted by path.
+    pub(super) shared_inputs: Arc<Vec<FileEntry>>,
+    /// The stamp of each shared input's copy, or `None` if the input must be copied again.
+    pub(super) shared_stamps: Vec<Option<MetadataStamp>>,
+    /// The inputs that are specific to the current task, and its implied directories.
+    task_inputs: HashMap<Vec<u8>, (FileEntry, MetadataStamp)>,
+    /// The roots of the build caches that the current task inherited from its dependencies.
+    inherited_caches: Vec<Vec<u8>>,
+    /// Set while a task runs. A file whose ctime is at or after this time can be modified without changing its stamp,
+    /// so the scan must hash it.
+    racy_since: Option<FileTime>,
 }
 
-/// The result of a scan.
+/// The changes that [`TaskWorkspace::scan`] found.
 #[derive(Debug, Default)]
-pub(crate) struct Changes {
-    /// Sorted by path.
-    pub(crate) written: Vec<Change>,
-    /// The inputs that were changed or deleted.
-    pub(crate) removed: Vec<Entry>,
-    pub(crate) caches: Caches,
-    /// Everything that is not an intact shared input.
-    foreign: Vec<Vec<u8>>,
-    /// Directories that only hold shared inputs and have lost the default mode, with the mode to restore.
-    modes: Vec<(Vec<u8>, u32)>,
+pub(crate) struct WorkspaceChanges {
+    /// The created and modified paths, sorted.
+    pub(crate) written: Vec<FileChange>,
+    /// The inputs that the task modified or deleted.
+    pub(crate) invalidated_inputs: Vec<FileEntry>,
+    pub(crate) cache_roots: BuildCacheRoots,
+    /// The paths that are not intact shared inputs, which [`TaskWorkspace::reset`] deletes.
+    paths_to_delete: Vec<Vec<u8>>,
+    /// The implied directories above shared inputs whose mode the task changed, each with the default mode to restore.
+    modes_to_restore: Vec<(Vec<u8>, u32)>,
 }
 
-impl Changes {
-    /// Returns the change at a path, unless that is an unchanged input.
-    pub(crate) fn at(&self, place: &[u8]) -> Option<&Change> {
-        self.written.binary_search_by(|change| change.place[..].cmp(place)).ok().map(|index| &self.written[index])
+impl WorkspaceChanges {
+    /// Returns the change at `rel_path`, or `None` if the task did not write that path.
+    pub(crate) fn get(&self, rel_path: &[u8]) -> Option<&FileChange> {
+        self.written.binary_search_by(|change| change.path[..].cmp(rel_path)).ok().map(|index| &self.written[index])
     }
 }
 
-impl Workspace {
+impl TaskWorkspace {
     pub(crate) fn create(path: PathBuf) -> io::Result<Self> {
         DirBuilder::new().mode(0o700).create(&path)?;
-        Ok(Self::existing(path, Arc::default(), Vec::new()))
+        Ok(Self::from_parts(path, Arc::default(), Vec::new()))
     }
 
-    pub(super) fn existing(path: PathBuf, shared: Arc<Vec<Entry>>, stamps: Vec<Option<Stamp>>) -> Self {
-        Self { path, shared, stamps, own: HashMap::new(), caches: Vec::new(), untrusted_from: None }
+    pub(super) fn from_parts(
+        path: PathBuf,
+        shared_inputs: Arc<Vec<FileEntry>>,
+        shared_stamps: Vec<Option<MetadataStamp>>,
+    ) -> Self {
+        Self {
+            path,
+            shared_inputs,
+            shared_stamps,
+            task_inputs: HashMap::new(),
+            inherited_caches: Vec::new(),
+            racy_since: None,
+        }
     }
 
     pub(crate) fn rename(&mut self, path: PathBuf) -> io::Result<()> {
@@ -95,380 +111,434 @@ impl Workspace {
     }
 
     pub(crate) fn has_inputs(&self) -> bool {
-        !self.shared.is_empty() || !self.own.is_empty()
+        !self.shared_inputs.is_empty() || !self.task_inputs.is_empty()
     }
 
-    /// Makes the directory hold exactly these shared inputs. Only those that are missing or different are copied.
-    pub(crate) fn fill(&mut self, shared: &Arc<Vec<Entry>>, stores: &[PathBuf]) -> Result<(), PlaceError> {
-        if !Arc::ptr_eq(&self.shared, shared) {
-            self.replace_shared(shared);
+    /// Updates the directory to contain exactly these shared inputs. Copies only the inputs that are missing or
+    /// different.
+    pub(crate) fn sync_shared_inputs(
+        &mut self,
+        shared_inputs: &Arc<Vec<FileEntry>>,
+        store_dirs: &[PathBuf],
+    ) -> Result<(), MaterializeError> {
+        if !Arc::ptr_eq(&self.shared_inputs, shared_inputs) {
+            self.replace_shared_inputs(shared_inputs);
         }
-        let mut touched = SortedSet::new();
+        let mut touched_dirs = SortedSet::new();
         let mut last_parent = &b""[..];
-        let mut files = Vec::new();
-        for (index, entry) in shared.iter().enumerate() {
-            if self.stamps[index].is_some() {
+        let mut file_indices = Vec::new();
+        for (index, entry) in shared_inputs.iter().enumerate() {
+            if self.shared_stamps[index].is_some() {
                 continue;
             }
-            let parent = parents(&entry.place).next_back().unwrap_or_default();
+            let parent = parent_dirs(&entry.path).next_back().unwrap_or_default();
             if parent != std::mem::replace(&mut last_parent, parent) {
-                self.open_directories(parent, &mut touched).map_err(PlaceError::at(&entry.place))?;
+                self.prepare_dir(parent, &mut touched_dirs).map_err(MaterializeError::io_at(&entry.path))?;
             }
             match entry.kind {
-                EntryKind::File { .. } => files.push(index),
-                _ => self.stamps[index] = Some(stamp(&place::put(&self.path, entry, stores)?)),
+                FileEntryKind::File { .. } => file_indices.push(index),
+                _ => {
+                    self.shared_stamps[index] =
+                        Some(stamp_of(&materialize::create_entry(&self.path, entry, store_dirs)?));
+                }
             }
-            touched.extend((entry.kind == EntryKind::Folder).then_some(index));
+            touched_dirs.extend((entry.kind == FileEntryKind::Directory).then_some(index));
         }
-        for (index, copied) in files.iter().zip(self.copy_files(&files, stores)?) {
-            self.stamps[*index] = Some(copied);
+        for (index, stamp) in file_indices.iter().zip(self.copy_files(&file_indices, store_dirs)?) {
+            self.shared_stamps[*index] = Some(stamp);
         }
-        self.finish_directories(touched)
+        self.restore_touched_dirs(touched_dirs)
     }
 
-    /// Copies the shared inputs at these indices, on several threads if there are many. Returns their stamps.
-    fn copy_files(&self, indices: &[usize], stores: &[PathBuf]) -> Result<Vec<Stamp>, PlaceError> {
-        let copy = |part: &[usize]| -> Result<Vec<Stamp>, PlaceError> {
-            part.iter().map(|index| Ok(stamp(&place::put(&self.path, &self.shared[*index], stores)?))).collect()
+    /// Copies the shared inputs at `indices`, in parallel if there are many. Returns their stamps.
+    fn copy_files(&self, indices: &[usize], store_dirs: &[PathBuf]) -> Result<Vec<MetadataStamp>, MaterializeError> {
+        let copy = |chunk: &[usize]| -> Result<Vec<MetadataStamp>, MaterializeError> {
+            chunk
+                .iter()
+                .map(|index| {
+                    Ok(stamp_of(&materialize::create_entry(&self.path, &self.shared_inputs[*index], store_dirs)?))
+                })
+                .collect()
         };
         if indices.len() < MIN_PARALLEL_FILES {
             return copy(indices);
         }
-        let parts = indices.chunks(indices.len().div_ceil(machine::cores().clamp(1, MAX_COPY_THREADS) as usize));
+        let chunks = indices.chunks(indices.len().div_ceil(machine::cores().clamp(1, MAX_COPY_THREADS) as usize));
         thread::scope(|scope| {
             let threads: Vec<_> =
-                parts.map(|part| (part, thread::Builder::new().spawn_scoped(scope, move || copy(part)))).collect();
-            let stamps = threads.into_iter().map(|(part, thread)| match thread {
+                chunks.map(|chunk| (chunk, thread::Builder::new().spawn_scoped(scope, move || copy(chunk)))).collect();
+            let stamps = threads.into_iter().map(|(chunk, thread)| match thread {
                 Ok(thread) => thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
-                Err(_) => copy(part),
+                Err(_) => copy(chunk),
             });
             Ok(stamps.collect::<Result<Vec<_>, _>>()?.concat())
         })
     }
 
-    /// Restores the modes and times of shared directories. This comes last, since a read-only one has to be filled first.
-    fn finish_directories(&mut self, touched: SortedSet<usize>) -> Result<(), PlaceError> {
-        for index in touched.into_iter().rev() {
-            let entry = &self.shared[index];
-            self.stamps[index] = Some(finish_directory(&self.path, entry).map_err(PlaceError::at(&entry.place))?);
+    /// Restores the modes and modification times of shared directories. Call this after populating them, because they
+    /// may be read-only.
+    fn restore_touched_dirs(&mut self, touched_dirs: SortedSet<usize>) -> Result<(), MaterializeError> {
+        for index in touched_dirs.into_iter().rev() {
+            let entry = &self.shared_inputs[index];
+            self.shared_stamps[index] =
+                Some(restore_dir_metadata(&self.path, entry).map_err(MaterializeError::io_at(&entry.path))?);
         }
         Ok(())
     }
 
-    /// Creates a directory and makes it writable. Adds the shared inputs on its path to `touched`.
-    fn open_directories(&self, directory: &[u8], touched: &mut SortedSet<usize>) -> io::Result<()> {
-        for index in parents(directory).chain([directory]).filter_map(|place| self.position(place)) {
-            let entry = &self.shared[index];
-            if entry.kind == EntryKind::Folder && touched.insert(index) && entry.mode & 0o700 != 0o700 {
-                place::create_directories(&self.path, &entry.place)?;
-                fs::set_permissions(self.path.join(path(&entry.place)), Permissions::from_mode(0o700))?;
+    /// Creates `dir` and makes it and its ancestors writable. Adds the indices of those that are shared inputs to
+    /// `touched_dirs`.
+    fn prepare_dir(&self, dir: &[u8], touched_dirs: &mut SortedSet<usize>) -> io::Result<()> {
+        for index in parent_dirs(dir).chain([dir]).filter_map(|rel_path| self.shared_index(rel_path)) {
+            let entry = &self.shared_inputs[index];
+            if entry.kind == FileEntryKind::Directory && touched_dirs.insert(index) && entry.mode & 0o700 != 0o700 {
+                materialize::create_dirs(&self.path, &entry.path)?;
+                fs::set_permissions(self.path.join(as_path(&entry.path)), Permissions::from_mode(0o700))?;
             }
         }
-        place::create_directories(&self.path, directory)
+        materialize::create_dirs(&self.path, dir)
     }
 
-    /// Switches to other shared inputs, and deletes the copies that differ.
-    fn replace_shared(&mut self, shared: &Arc<Vec<Entry>>) {
-        let previous = std::mem::replace(&mut self.shared, Arc::clone(shared));
-        let stamps = std::mem::replace(&mut self.stamps, vec![None; shared.len()]);
-        for (entry, stamp) in previous.iter().zip(stamps) {
-            match self.position(&entry.place) {
-                Some(index) if is_same(entry, &shared[index]) => self.stamps[index] = stamp,
-                Some(index) if entry.kind == EntryKind::Folder && shared[index].kind == EntryKind::Folder => {}
-                _ => cache::remove(&self.path.join(path(&entry.place))),
+    /// Switches to a different set of shared inputs, and deletes the copies that no longer match.
+    fn replace_shared_inputs(&mut self, shared_inputs: &Arc<Vec<FileEntry>>) {
+        let old_inputs = std::mem::replace(&mut self.shared_inputs, Arc::clone(shared_inputs));
+        let old_stamps = std::mem::replace(&mut self.shared_stamps, vec![None; shared_inputs.len()]);
+        for (entry, stamp) in old_inputs.iter().zip(old_stamps) {
+            match self.shared_index(&entry.path) {
+                Some(index) if is_same_entry(entry, &shared_inputs[index]) => self.shared_stamps[index] = stamp,
+                Some(index)
+                    if entry.kind == FileEntryKind::Directory
+                        && shared_inputs[index].kind == FileEntryKind::Directory => {}
+                _ => cache::force_remove(&self.path.join(as_path(&entry.path))),
             }
         }
-        // Deleting a directory has also deleted what was below it, and may have left directories that no input needs.
-        if !previous.is_empty() {
+        // Rescan, because deleting a directory also deleted the copies inside it, and some remaining directories may no
+        // longer be needed.
+        if !old_inputs.is_empty() {
             let changes = self.scan();
             self.reset(&changes);
         }
     }
 
-    /// Applies a task's own inputs, and creates the directories for its outputs.
-    pub(crate) fn add(
+    /// Adds the inputs that are specific to a task, and creates the directories for its outputs.
+    pub(crate) fn add_task_inputs(
         &mut self,
-        inputs: &[Entry],
-        directories: &[Vec<u8>],
-        stores: &[PathBuf],
-    ) -> Result<(), PlaceError> {
-        let mut touched = SortedSet::new();
+        inputs: &[FileEntry],
+        output_dirs: &[Vec<u8>],
+        store_dirs: &[PathBuf],
+    ) -> Result<(), MaterializeError> {
+        let mut touched_dirs = SortedSet::new();
         let mut last_parent = Vec::new();
-        for place in inputs.iter().filter_map(Entry::removed_place) {
-            self.hide(place, &mut touched).map_err(PlaceError::at(place))?;
+        for rel_path in inputs.iter().filter_map(FileEntry::removed_path) {
+            self.remove_shared_copy(rel_path, &mut touched_dirs).map_err(MaterializeError::io_at(rel_path))?;
         }
-        self.caches = inputs.iter().filter_map(Entry::marked_cache).map(<[u8]>::to_vec).collect();
-        let added = inputs.iter().filter(|entry| !entry.is_annotation());
-        for entry in added.clone() {
-            let entry = Entry { place: self.resolve(&entry.place), ..entry.clone() };
-            let parent = parents(&entry.place).next_back().unwrap_or_default();
+        self.inherited_caches = inputs.iter().filter_map(FileEntry::annotated_cache).map(<[u8]>::to_vec).collect();
+        let new_entries = inputs.iter().filter(|entry| !entry.is_annotation());
+        for entry in new_entries.clone() {
+            let entry = FileEntry { path: self.resolve(&entry.path), ..entry.clone() };
+            let parent = parent_dirs(&entry.path).next_back().unwrap_or_default();
             if parent != last_parent {
-                self.add_directory(parent, &mut touched)?;
+                self.add_implied_dirs(parent, &mut touched_dirs)?;
                 last_parent = parent.to_vec();
             }
-            let metadata = place::put(&self.path, &entry, stores)?;
-            // A directory may be there as a symlink to another one.
-            if entry.kind != EntryKind::Folder || metadata.is_dir() {
-                self.add_own(entry, stamp(&metadata));
+            let metadata = materialize::create_entry(&self.path, &entry, store_dirs)?;
+            // Skip a directory entry whose path already exists as a symlink to another directory.
+            if entry.kind != FileEntryKind::Directory || metadata.is_dir() {
+                self.record_task_input(entry, stamp_of(&metadata));
             }
         }
-        for directory in directories {
-            self.add_directory(&self.resolve_directory(directory), &mut touched)?;
+        for dir in output_dirs {
+            self.add_implied_dirs(&self.resolve_dir(dir), &mut touched_dirs)?;
         }
-        // A predecessor may have deleted a directory, or replaced it with a file.
-        touched.retain(|index| self.stamps[*index].is_some());
-        self.finish_directories(touched)?;
-        for entry in added.rev().filter(|entry| entry.kind == EntryKind::Folder) {
-            let finished = finish_directory(&self.path, entry).map_err(PlaceError::at(&entry.place))?;
-            if let Some((_, stamp)) = self.own.get_mut(&entry.place) {
-                *stamp = finished;
-            }
-        }
-        Ok(())
-    }
-
-    /// Deletes the copy of a shared input that a predecessor has deleted.
-    fn hide(&mut self, place: &[u8], touched: &mut SortedSet<usize>) -> io::Result<()> {
-        if self.forget_shared(place) {
-            self.open_directories(parents(place).next_back().unwrap_or_default(), touched)?;
-            cache::remove(&self.path.join(path(place)));
-        }
-        Ok(())
-    }
-
-    /// Notes that the shared inputs at and below a path are gone. Returns false if there were none.
-    fn forget_shared(&mut self, place: &[u8]) -> bool {
-        let indices = self.position(place).into_iter().chain(self.positions_below(place));
-        indices.filter_map(|index| self.stamps[index].take()).count() > 0
-    }
-
-    fn add_own(&mut self, entry: Entry, stamp: Stamp) {
-        if entry.kind != EntryKind::Folder || !self.is_shared_directory(&entry.place) {
-            self.forget_shared(&entry.place);
-        }
-        self.own.insert(entry.place.clone(), (entry, stamp));
-    }
-
-    fn add_directory(&mut self, directory: &[u8], touched: &mut SortedSet<usize>) -> Result<(), PlaceError> {
-        self.open_directories(directory, touched).map_err(PlaceError::at(directory))?;
-        for place in parents(directory).chain([directory]).filter(|place| !place.is_empty()) {
-            let is_shared = self.position(place).is_some_and(|index| self.stamps[index].is_some());
-            let is_input = is_shared || self.own.contains_key(place);
-            if !is_input || self.input(place).is_some_and(|input| input.kind != EntryKind::Folder) {
-                let mode = self.path.join(path(place)).metadata().map_err(PlaceError::at(place))?.mode() & 0o7777;
-                self.add_own(Entry { mode, ..Entry::directory(place.to_vec()) }, IMPLIED);
+        // A dependency of this task may have deleted a shared directory, or replaced it with a file.
+        touched_dirs.retain(|index| self.shared_stamps[*index].is_some());
+        self.restore_touched_dirs(touched_dirs)?;
+        for entry in new_entries.rev().filter(|entry| entry.kind == FileEntryKind::Directory) {
+            let new_stamp = restore_dir_metadata(&self.path, entry).map_err(MaterializeError::io_at(&entry.path))?;
+            if let Some((_, stamp)) = self.task_inputs.get_mut(&entry.path) {
+                *stamp = new_stamp;
             }
         }
         Ok(())
     }
 
-    /// Returns the path under which a scan finds `place`, whose directory may be behind a symlink.
-    pub(crate) fn resolve(&self, place: &[u8]) -> Vec<u8> {
-        match parents(place).next_back() {
-            Some(parent) => join(&self.resolve_directory(parent), &place[parent.len() + 1..]),
-            None => place.to_vec(),
+    /// Deletes the copy of a shared input that a dependency of the current task deleted.
+    fn remove_shared_copy(&mut self, rel_path: &[u8], touched_dirs: &mut SortedSet<usize>) -> io::Result<()> {
+        if self.invalidate_shared(rel_path) {
+            self.prepare_dir(parent_dirs(rel_path).next_back().unwrap_or_default(), touched_dirs)?;
+            cache::force_remove(&self.path.join(as_path(rel_path)));
+        }
+        Ok(())
+    }
+
+    /// Marks the shared inputs at and below `rel_path` as missing. Returns false if none were present.
+    fn invalidate_shared(&mut self, rel_path: &[u8]) -> bool {
+        let indices = self.shared_index(rel_path).into_iter().chain(self.descendant_indices(rel_path));
+        indices.filter_map(|index| self.shared_stamps[index].take()).count() > 0
+    }
+
+    fn record_task_input(&mut self, entry: FileEntry, stamp: MetadataStamp) {
+        if entry.kind != FileEntryKind::Directory || !self.is_shared_dir(&entry.path) {
+            self.invalidate_shared(&entry.path);
+        }
+        self.task_inputs.insert(entry.path.clone(), (entry, stamp));
+    }
+
+    /// Creates `dir` and its ancestors, and records those that are not inputs as implied directories.
+    fn add_implied_dirs(&mut self, dir: &[u8], touched_dirs: &mut SortedSet<usize>) -> Result<(), MaterializeError> {
+        self.prepare_dir(dir, touched_dirs).map_err(MaterializeError::io_at(dir))?;
+        for rel_path in parent_dirs(dir).chain([dir]).filter(|rel_path| !rel_path.is_empty()) {
+            let is_shared = self.shared_index(rel_path).is_some_and(|index| self.shared_stamps[index].is_some());
+            let is_input = is_shared || self.task_inputs.contains_key(rel_path);
+            if !is_input || self.input(rel_path).is_some_and(|input| input.kind != FileEntryKind::Directory) {
+                let mode =
+                    self.path.join(as_path(rel_path)).metadata().map_err(MaterializeError::io_at(rel_path))?.mode()
+                        & 0o7777;
+                self.record_task_input(
+                    FileEntry { mode, ..FileEntry::directory(rel_path.to_vec()) },
+                    IMPLIED_DIR_STAMP,
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Resolves symlinks in the parent of `rel_path`. The result is the path under which a scan reports the file.
+    pub(crate) fn resolve(&self, rel_path: &[u8]) -> Vec<u8> {
+        match parent_dirs(rel_path).next_back() {
+            Some(parent) => join_path(&self.resolve_dir(parent), &rel_path[parent.len() + 1..]),
+            None => rel_path.to_vec(),
         }
     }
 
-    fn resolve_directory(&self, directory: &[u8]) -> Vec<u8> {
-        let is_link = |above: &&[u8]| !above.is_empty() && self.path.join(path(above)).is_symlink();
-        let resolved = parents(directory).chain([directory]).rfind(is_link).and_then(|link| {
-            let target = fs::canonicalize(self.path.join(path(link))).ok().filter(|target| target.is_dir())?;
+    fn resolve_dir(&self, dir: &[u8]) -> Vec<u8> {
+        let is_link = |ancestor: &&[u8]| !ancestor.is_empty() && self.path.join(as_path(ancestor)).is_symlink();
+        let resolved = parent_dirs(dir).chain([dir]).rfind(is_link).and_then(|link| {
+            let target = fs::canonicalize(self.path.join(as_path(link))).ok().filter(|target| target.is_dir())?;
             let target = target.strip_prefix(fs::canonicalize(&self.path).ok()?).ok()?.as_os_str().as_bytes();
-            Some(directory.get(link.len() + 1..).map_or_else(|| target.to_vec(), |below| join(target, below)))
+            Some(dir.get(link.len() + 1..).map_or_else(|| target.to_vec(), |suffix| join_path(target, suffix)))
         });
-        resolved.unwrap_or_else(|| directory.to_vec())
+        resolved.unwrap_or_else(|| dir.to_vec())
     }
 
-    /// Creates the file `marker`, and makes sure that a scan notices every change after that.
-    pub(crate) fn start(&mut self, marker: &Path) -> io::Result<()> {
-        self.own.remove(CHECKPOINT_ARCHIVE);
-        let read_clock = || Ok::<_, io::Error>(stamp(&File::create(marker)?.metadata()?).changed);
-        let mut from = read_clock()?;
-        let trusts_timestamps = marker.parent().is_some_and(timestamps::reveal_mapped_writes);
+    /// Creates the start marker at `marker`, and ensures that a scan detects every later change.
+    pub(crate) fn start_tracking(&mut self, marker: &Path) -> io::Result<()> {
+        self.task_inputs.remove(CHECKPOINT_ARCHIVE_PATH);
+        let read_clock = || Ok::<_, io::Error>(stamp_of(&File::create(marker)?.metadata()?).ctime);
+        let mut start_time = read_clock()?;
+        let trusts_timestamps = marker.parent().is_some_and(timestamps::are_updated_by_mmap);
         if trusts_timestamps {
-            for _ in 0..MAX_TICK_MS {
-                let stamps = self.stamps.iter().flatten().chain(self.own.values().map(|(_, stamp)| stamp));
-                if stamps.filter(|stamp| stamp.changed >= from).map(|stamp| stamp.bytes).sum::<u64>()
-                    <= MAX_COMPARED_BYTES
+            // Wait for the next clock tick if too much data was copied in the current one.
+            for _ in 0..MAX_TICK_WAIT_MS {
+                let stamps =
+                    self.shared_stamps.iter().flatten().chain(self.task_inputs.values().map(|(_, stamp)| stamp));
+                if stamps.filter(|stamp| stamp.ctime >= start_time).map(|stamp| stamp.bytes).sum::<u64>()
+                    <= MAX_HASHED_BYTES
                 {
                     break;
                 }
                 thread::sleep(Duration::from_millis(1));
-                from = read_clock()?;
+                start_time = read_clock()?;
             }
         } else {
-            from = [i64::MIN; 2];
+            start_time = [i64::MIN; 2];
         }
-        for (entry, stamp) in self.own.values_mut() {
-            if entry.kind == EntryKind::Folder
-                && let Ok(metadata) = self.path.join(path(&entry.place)).symlink_metadata()
+        for (entry, stamp) in self.task_inputs.values_mut() {
+            if entry.kind == FileEntryKind::Directory
+                && let Ok(metadata) = self.path.join(as_path(&entry.path)).symlink_metadata()
             {
                 entry.mode = metadata.mode() & 0o7777;
-                if *stamp != IMPLIED {
-                    *stamp = self::stamp(&metadata);
+                if *stamp != IMPLIED_DIR_STAMP {
+                    *stamp = stamp_of(&metadata);
                 }
             }
-            // The manager needs the hash too, if it cannot otherwise tell whether the original has been edited.
-            if let EntryKind::File { content, .. } = &mut entry.kind
-                && matches!(content, Content::Here(original) if stamp.changed >= from || timestamps::can_miss_writes(path(original)))
+            // Hash the copy if its timestamps may miss a write. Also hash it if the original's timestamps may, because
+            // the manager then needs the hash to detect edits to the original.
+            if let FileEntryKind::File { content, .. } = &mut entry.kind
+                && matches!(content, ContentSource::LocalFile(original) if stamp.ctime >= start_time || timestamps::can_miss_writes(as_path(original)))
             {
-                *content = Content::Blob(hash_of(&self.path, &entry.place)?);
+                *content = ContentSource::Blob(hash_path(&self.path, &entry.path)?);
             }
         }
         if !trusts_timestamps {
-            let shared = self.shared.iter().filter(|entry| !self.own.contains_key(&entry.place));
-            start_marker::write_hashes(marker, shared.chain(self.own.values().map(|(entry, _)| entry)))?;
+            let shared_inputs = self.shared_inputs.iter().filter(|entry| !self.task_inputs.contains_key(&entry.path));
+            start_marker::write_hashes(marker, shared_inputs.chain(self.task_inputs.values().map(|(entry, _)| entry)))?;
         }
-        self.untrusted_from = Some(from);
+        self.racy_since = Some(start_time);
         Ok(())
     }
 
-    /// Returns true for an input that a predecessor has written in a cache, so that the project lacks it.
-    pub(crate) fn is_from_cache(&self, place: &[u8]) -> bool {
-        let is_cache = |above: &[u8]| self.caches.iter().any(|cache| cache == above);
-        parents(place).chain([place]).any(is_cache) && self.own.contains_key(place)
+    /// Returns true if the input belongs to a build cache that a dependency wrote. Such a file does not exist in the
+    /// user's project.
+    pub(crate) fn is_from_inherited_cache(&self, rel_path: &[u8]) -> bool {
+        let is_cache = |ancestor: &[u8]| self.inherited_caches.iter().any(|cache| cache == ancestor);
+        parent_dirs(rel_path).chain([rel_path]).any(is_cache) && self.task_inputs.contains_key(rel_path)
     }
 
-    pub(crate) fn input(&self, place: &[u8]) -> Option<&Entry> {
-        self.own.get(place).map(|(entry, _)| entry).or_else(|| Some(&self.shared[self.position(place)?]))
+    pub(crate) fn input(&self, rel_path: &[u8]) -> Option<&FileEntry> {
+        self.task_inputs
+            .get(rel_path)
+            .map(|(entry, _)| entry)
+            .or_else(|| Some(&self.shared_inputs[self.shared_index(rel_path)?]))
     }
 
-    /// Returns true for a directory that the agent has created only to hold an input or an output.
-    pub(crate) fn is_implied(&self, place: &[u8]) -> bool {
-        self.own.get(place).is_some_and(|(_, stamp)| *stamp == IMPLIED)
+    /// Returns true if the agent created the directory only to hold an input or an output.
+    pub(crate) fn is_implied_dir(&self, rel_path: &[u8]) -> bool {
+        self.task_inputs.get(rel_path).is_some_and(|(_, stamp)| *stamp == IMPLIED_DIR_STAMP)
     }
 
-    /// Returns the permissions that the task has removed from a directory, and those that it has added.
-    pub(crate) fn changed_permissions(&self, directory: &[u8]) -> (u32, u32) {
-        let input = self.input(directory).filter(|entry| entry.kind == EntryKind::Folder);
-        let before = input.map_or(!*UMASK, |entry| entry.mode) & 0o777;
-        let metadata = self.path.join(path(directory)).symlink_metadata().ok().filter(Metadata::is_dir);
-        let after = metadata.map_or(before, |metadata| metadata.mode() & 0o777);
-        // A default ACL may give a new directory more than the umask allows.
-        (before & !after, if input.is_some() { after & !before } else { 0 })
+    /// Returns the permission bits that the task removed from and added to `dir`, in that order.
+    pub(crate) fn changed_permissions(&self, dir: &[u8]) -> (u32, u32) {
+        let input = self.input(dir).filter(|entry| entry.kind == FileEntryKind::Directory);
+        let old_mode = input.map_or(!*UMASK, |entry| entry.mode) & 0o777;
+        let metadata = self.path.join(as_path(dir)).symlink_metadata().ok().filter(Metadata::is_dir);
+        let new_mode = metadata.map_or(old_mode, |metadata| metadata.mode() & 0o777);
+        // Ignore added bits on a new directory, because a default ACL can grant more than the umask allows.
+        (old_mode & !new_mode, if input.is_some() { new_mode & !old_mode } else { 0 })
     }
 
-    /// Returns the input at a path, if that is a symlink.
-    pub(crate) fn symlink_input(&self, place: &[u8]) -> Option<&Entry> {
-        self.input(place).filter(|entry| matches!(entry.kind, EntryKind::Link { .. }))
+    /// Returns the input at `rel_path` if it is a symlink.
+    pub(crate) fn symlink_input(&self, rel_path: &[u8]) -> Option<&FileEntry> {
+        self.input(rel_path).filter(|entry| matches!(entry.kind, FileEntryKind::Symlink { .. }))
     }
 
-    fn position(&self, place: &[u8]) -> Option<usize> {
-        self.shared.binary_search_by(|entry| entry.place[..].cmp(place)).ok()
+    fn shared_index(&self, rel_path: &[u8]) -> Option<usize> {
+        self.shared_inputs.binary_search_by(|entry| entry.path[..].cmp(rel_path)).ok()
     }
 
-    fn positions_below(&self, place: &[u8]) -> std::ops::Range<usize> {
-        let [start, end] = [b'/', b'/' + 1].map(|next| {
-            let bound = [place, &[next]].concat();
-            self.shared.partition_point(|entry| entry.place < bound)
+    /// Returns the indices of the shared inputs below the directory `rel_path`.
+    fn descendant_indices(&self, rel_path: &[u8]) -> std::ops::Range<usize> {
+        let [start, end] = [b'/', b'/' + 1].map(|next_byte| {
+            // The descendants sort between `rel_path` + `/` and `rel_path` + the next byte value.
+            let bound = [rel_path, &[next_byte]].concat();
+            self.shared_inputs.partition_point(|entry| entry.path < bound)
         });
         start..end
     }
 
-    /// Returns true if a directory is a shared input, or is above one.
-    fn is_shared_directory(&self, place: &[u8]) -> bool {
-        match self.position(place) {
-            Some(index) => self.shared[index].kind == EntryKind::Folder,
-            None => !self.positions_below(place).is_empty(),
+    /// Returns true if `rel_path` is a shared input directory or an ancestor of a shared input.
+    fn is_shared_dir(&self, rel_path: &[u8]) -> bool {
+        match self.shared_index(rel_path) {
+            Some(index) => self.shared_inputs[index].kind == FileEntryKind::Directory,
+            None => !self.descendant_indices(rel_path).is_empty(),
         }
     }
 
-    /// Returns true if the copy of an input, which had the stamp `copied`, is unchanged.
-    fn is_intact(&self, entry: &Entry, copied: Stamp, metadata: &Metadata) -> bool {
-        let is_trusted = self.untrusted_from.is_none_or(|from| copied.changed < from);
+    /// Returns true if the copy of `entry` is unchanged since `original_stamp` was recorded.
+    fn is_intact(&self, entry: &FileEntry, original_stamp: MetadataStamp, metadata: &Metadata) -> bool {
+        let is_trusted = self.racy_since.is_none_or(|racy_since| original_stamp.ctime < racy_since);
         match &entry.kind {
-            EntryKind::Folder => metadata.is_dir(),
-            _ if stamp(metadata) != copied => false,
+            FileEntryKind::Directory => metadata.is_dir(),
+            _ if stamp_of(metadata) != original_stamp => false,
             _ if is_trusted => true,
-            EntryKind::File { .. } => hash_of(&self.path, &entry.place).is_ok_and(|blob| entry.blob() == Some(blob)),
-            EntryKind::Link { target } => {
-                fs::read_link(self.path.join(path(&entry.place))).is_ok_and(|now| now == path(target))
+            FileEntryKind::File { .. } => {
+                hash_path(&self.path, &entry.path).is_ok_and(|blob| entry.blob() == Some(blob))
+            }
+            FileEntryKind::Symlink { target } => {
+                fs::read_link(self.path.join(as_path(&entry.path))).is_ok_and(|actual| actual == as_path(target))
             }
         }
     }
 
-    /// Finds what has changed since the inputs were added, and notes which shared inputs have to be copied again.
-    pub(crate) fn scan(&mut self) -> Changes {
-        let mut written = ChangeList::new(&self.path, self.caches.clone());
-        let mut foreign = Vec::new();
-        let mut intact = vec![None; self.shared.len()];
-        let mut intact_own = HashSet::new();
-        let mut removed = Vec::new();
-        let mut modes = Vec::new();
-        walk(&self.path, |place, metadata| {
-            let index = self.position(place);
-            let own = self.own.get(place).filter(|(entry, copied)| self.is_intact(entry, *copied, metadata));
-            intact_own.extend(own.map(|(entry, _)| &entry.place));
-            let shared = index.filter(|index| {
-                self.stamps[*index].is_some_and(|copied| self.is_intact(&self.shared[*index], copied, metadata))
+    /// Finds the changes since the inputs were added, and marks the shared inputs that must be copied again.
+    pub(crate) fn scan(&mut self) -> WorkspaceChanges {
+        let mut collector = ChangeCollector::new(&self.path, self.inherited_caches.clone());
+        let mut paths_to_delete = Vec::new();
+        let mut intact_stamps = vec![None; self.shared_inputs.len()];
+        let mut intact_task_paths = HashSet::new();
+        let mut invalidated_inputs = Vec::new();
+        let mut modes_to_restore = Vec::new();
+        walk(&self.path, |rel_path, metadata| {
+            let index = self.shared_index(rel_path);
+            let intact_task_input = self
+                .task_inputs
+                .get(rel_path)
+                .filter(|(entry, original_stamp)| self.is_intact(entry, *original_stamp, metadata));
+            intact_task_paths.extend(intact_task_input.map(|(entry, _)| &entry.path));
+            let intact_shared_index = index.filter(|index| {
+                self.shared_stamps[*index]
+                    .is_some_and(|original_stamp| self.is_intact(&self.shared_inputs[*index], original_stamp, metadata))
             });
-            let has_new_mode = |input: &Entry| metadata.is_dir() && (input.mode ^ metadata.mode()) & 0o777 != 0;
-            let has_new_time =
-                |copied: Stamp| metadata.is_dir() && copied != IMPLIED && copied.modified != stamp(metadata).modified;
-            let input = own.map(|(entry, copied)| (entry, *copied));
-            if let Some((directory, copied)) = input.or_else(|| Some((&self.shared[shared?], self.stamps[shared?]?)))
-                && (has_new_mode(directory) || has_new_time(copied))
-                && !is_disposable(place)
+            let has_new_mode = |input: &FileEntry| metadata.is_dir() && (input.mode ^ metadata.mode()) & 0o777 != 0;
+            let has_new_mtime = |original_stamp: MetadataStamp| {
+                metadata.is_dir()
+                    && original_stamp != IMPLIED_DIR_STAMP
+                    && original_stamp.mtime != stamp_of(metadata).mtime
+            };
+            let input = intact_task_input.map(|(entry, original_stamp)| (entry, *original_stamp));
+            if let Some((dir_input, original_stamp)) = input.or_else(|| {
+                Some((&self.shared_inputs[intact_shared_index?], self.shared_stamps[intact_shared_index?]?))
+            }) && (has_new_mode(dir_input) || has_new_mtime(original_stamp))
+                && !is_disposable(rel_path)
             {
-                written.add_existing(place, metadata);
-                removed.push(directory.clone());
+                collector.add_existing(rel_path, metadata);
+                invalidated_inputs.push(dir_input.clone());
             }
-            if let Some(index) = shared {
-                // A mode that was changed in the same clock tick leaves the stamp as it is.
-                intact[index] =
-                    Some(if has_new_mode(&self.shared[index]) { Stamp::default() } else { stamp(metadata) });
+            if let Some(index) = intact_shared_index {
+                // A mode change within one clock tick does not alter the stamp. Use a stamp that never matches, so that
+                // the mode is restored.
+                intact_stamps[index] = Some(if has_new_mode(&self.shared_inputs[index]) {
+                    MetadataStamp::default()
+                } else {
+                    stamp_of(metadata)
+                });
                 return;
             }
-            let is_shared_directory = metadata.is_dir() && self.is_shared_directory(place);
-            foreign.extend((!is_shared_directory).then(|| place.to_vec()));
-            if is_shared_directory && index.is_none() {
-                let default = (metadata.mode() | 0o777) & !*UMASK;
-                modes.extend((metadata.mode() != default).then(|| (place.to_vec(), default)));
-            } else if own.is_none() {
-                written.add(place, metadata);
+            let is_shared_dir = metadata.is_dir() && self.is_shared_dir(rel_path);
+            paths_to_delete.extend((!is_shared_dir).then(|| rel_path.to_vec()));
+            if is_shared_dir && index.is_none() {
+                let default_mode = (metadata.mode() | 0o777) & !*UMASK;
+                modes_to_restore.extend((metadata.mode() != default_mode).then(|| (rel_path.to_vec(), default_mode)));
+            } else if intact_task_input.is_none() {
+                collector.add(rel_path, metadata);
             }
         });
-        let own = self.own.values().map(|(entry, _)| entry);
-        removed.extend(own.filter(|entry| !intact_own.contains(&entry.place)).cloned());
-        for ((entry, copied), now) in self.shared.iter().zip(&mut self.stamps).zip(intact) {
-            removed.extend((copied.is_some() && now.is_none()).then(|| entry.clone()));
-            // A directory with a new stamp needs its mode and time restored.
-            copied.take_if(|copied| Some(*copied) != now);
+        let task_inputs = self.task_inputs.values().map(|(entry, _)| entry);
+        invalidated_inputs.extend(task_inputs.filter(|entry| !intact_task_paths.contains(&entry.path)).cloned());
+        for ((entry, original_stamp), current_stamp) in
+            self.shared_inputs.iter().zip(&mut self.shared_stamps).zip(intact_stamps)
+        {
+            invalidated_inputs.extend((original_stamp.is_some() && current_stamp.is_none()).then(|| entry.clone()));
+            // Clear the stamp if it differs, so that the next sync copies the file or restores the directory's
+            // metadata.
+            original_stamp.take_if(|original_stamp| Some(*original_stamp) != current_stamp);
         }
-        let (written, caches) = written.finish();
-        Changes { written, removed, caches, foreign, modes }
+        let (written, cache_roots) = collector.finish();
+        WorkspaceChanges { written, invalidated_inputs, cache_roots, paths_to_delete, modes_to_restore }
     }
 
-    /// Deletes everything but the intact shared inputs. Returns false if something remains, so that the directory must not be reused.
-    pub(crate) fn reset(&mut self, changes: &Changes) -> bool {
-        self.own.clear();
-        self.untrusted_from = None;
-        let set_mode =
-            |place: &[u8], mode| fs::set_permissions(self.path.join(path(place)), Permissions::from_mode(mode)).is_ok();
-        let has_modes = set_mode(b"", 0o700) && changes.modes.iter().all(|(place, mode)| set_mode(place, *mode));
-        let remove = |place: &&Vec<u8>| {
-            let path = self.path.join(path(place));
-            cache::remove(&path);
+    /// Deletes everything except the intact shared inputs. Returns false if the cleanup failed, in which case the
+    /// workspace must not be reused.
+    pub(crate) fn reset(&mut self, changes: &WorkspaceChanges) -> bool {
+        self.task_inputs.clear();
+        self.racy_since = None;
+        let set_mode = |rel_path: &[u8], mode| {
+            fs::set_permissions(self.path.join(as_path(rel_path)), Permissions::from_mode(mode)).is_ok()
+        };
+        let are_modes_restored =
+            set_mode(b"", 0o700) && changes.modes_to_restore.iter().all(|(rel_path, mode)| set_mode(rel_path, *mode));
+        let remove = |rel_path: &&Vec<u8>| {
+            let path = self.path.join(as_path(rel_path));
+            cache::force_remove(&path);
             fs::symlink_metadata(&path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
         };
-        changes.foreign.iter().filter(remove).count() == changes.foreign.len() && has_modes
+        changes.paths_to_delete.iter().filter(remove).count() == changes.paths_to_delete.len() && are_modes_restored
     }
 }
 
-fn finish_directory(root: &Path, entry: &Entry) -> io::Result<Stamp> {
-    let directory = File::open(root.join(path(&entry.place)))?;
-    place::set_metadata(&directory, entry)?;
-    Ok(stamp(&directory.metadata()?))
+fn restore_dir_metadata(root: &Path, entry: &FileEntry) -> io::Result<MetadataStamp> {
+    let dir = File::open(root.join(as_path(&entry.path)))?;
+    materialize::set_metadata(&dir, entry)?;
+    Ok(stamp_of(&dir.metadata()?))
 }
 
 /// Returns true if the copies of two entries would be identical.
-fn is_same(one: &Entry, other: &Entry) -> bool {
-    let is_same_content = match one.kind {
-        EntryKind::File { .. } => one.blob().is_some() && one.blob() == other.blob(),
-        _ => one.kind == other.kind,
+fn is_same_entry(a: &FileEntry, b: &FileEntry) -> bool {
+    let is_same_content = match a.kind {
+        FileEntryKind::File { .. } => a.blob().is_some() && a.blob() == b.blob(),
+        _ => a.kind == b.kind,
     };
-    is_same_content && (one.mode, one.mtime_ns) == (other.mode, other.mtime_ns)
+    is_same_content && (a.mode, a.mtime_ns) == (b.mode, b.mtime_ns)
 }
 
 #[cfg(test)]

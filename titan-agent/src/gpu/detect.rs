@@ -1,11 +1,13 @@
-//! Finds the GPUs of a host through the vendors' tools, `nvidia-smi` and `rocm-smi`.
+//! Detects a host's GPUs with the vendor tools `nvidia-smi` and `rocm-smi`.
 
 use super::device::program_name;
-pub use super::device::{Device, Vendor};
-use super::mig::Partitions;
+pub use super::device::{GpuDevice, GpuVendor};
+use super::mig::MigPartitions;
 
-/// A shell script whose output [`Inventory::parse`] reads. A broken driver can make the tools hang, hence the timeout.
-pub const SCRIPT: &str = r#"(
+/// Shell script that queries the vendor tools. [`GpuInventory::parse`] parses its output.
+///
+/// Each query has a timeout, because a broken driver can make the tools hang.
+pub const DETECTION_SCRIPT: &str = r#"(
 PATH="$PATH:/usr/lib/wsl/lib:/opt/rocm/bin"
 query() { if timeout 9 true; then timeout 20 "$@"; else "$@"; fi 2>/dev/null </dev/null; }
 if command -v nvidia-smi >/dev/null; then
@@ -20,36 +22,38 @@ if command -v rocm-smi >/dev/null; then echo '[amd]'; query rocm-smi --showprodu
 
 /// The GPUs of a host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Inventory {
-    /// NVIDIA's devices come first.
-    pub devices: Vec<Device>,
-    /// True if a vendor's tool is installed.
-    pub has_tool: bool,
+pub struct GpuInventory {
+    /// The detected devices, with NVIDIA devices first.
+    pub devices: Vec<GpuDevice>,
+    /// Whether `nvidia-smi` or `rocm-smi` is installed.
+    pub has_vendor_tool: bool,
 }
 
-impl Inventory {
-    /// Parses the lines that [`SCRIPT`] prints. Warnings and errors of the tools are skipped.
+impl GpuInventory {
+    /// Parses the output of [`DETECTION_SCRIPT`], ignoring any warnings and errors from the tools.
     pub fn parse<'l>(lines: impl Iterator<Item = &'l str>) -> Self {
         let mut inventory = Self::default();
         let mut section = "";
         let mut header = Vec::new();
-        let mut partitions = Partitions::default();
+        let mut partitions = MigPartitions::default();
         for line in lines.map(str::trim) {
             match (section, line) {
-                (_, "[nvidia]" | "[processes]" | "[mig]" | "[amd]") => (section, inventory.has_tool) = (line, true),
-                ("[nvidia]", _) => inventory.devices.extend(nvidia_device(line)),
+                (_, "[nvidia]" | "[processes]" | "[mig]" | "[amd]") => {
+                    (section, inventory.has_vendor_tool) = (line, true);
+                }
+                ("[nvidia]", _) => inventory.devices.extend(parse_nvidia_device(line)),
                 ("[processes]", _) => drop(inventory.add_process(line)),
-                ("[mig]", _) => drop(partitions.read(line)),
+                ("[mig]", _) => drop(partitions.parse_line(line)),
                 ("[amd]", _) if line.starts_with("device,") => header = line.split(',').collect(),
-                ("[amd]", _) => inventory.devices.extend(amd_device(&header, line)),
+                ("[amd]", _) => inventory.devices.extend(parse_amd_device(&header, line)),
                 _ => {}
             }
         }
-        let split = |device: Device| match device.vendor {
-            Vendor::Nvidia => partitions.split(device),
-            Vendor::Amd => vec![device],
+        let expand_mig = |device: GpuDevice| match device.vendor {
+            GpuVendor::Nvidia => partitions.expand(device),
+            GpuVendor::Amd => vec![device],
         };
-        inventory.devices = inventory.devices.into_iter().flat_map(split).collect();
+        inventory.devices = inventory.devices.into_iter().flat_map(expand_mig).collect();
         inventory
     }
 
@@ -66,24 +70,26 @@ impl Inventory {
         Some(())
     }
 
-    /// Returns the devices that tasks can get. Their numbers must be unique, so a host with both kinds uses NVIDIA's.
-    pub(super) fn usable(&self) -> impl Iterator<Item = &Device> {
+    /// Returns the devices that can be assigned to tasks.
+    ///
+    /// Device indices must be unique, so a host with GPUs from both vendors uses only the NVIDIA ones.
+    pub(super) fn usable_devices(&self) -> impl Iterator<Item = &GpuDevice> {
         let vendor = self.devices.first().map(|device| device.vendor);
         self.devices.iter().filter(move |device| Some(device.vendor) == vendor)
     }
 }
 
-fn nvidia_device(line: &str) -> Option<Device> {
+fn parse_nvidia_device(line: &str) -> Option<GpuDevice> {
     let mut fields = line.splitn(5, ',').map(str::trim);
     let index = fields.next()?.parse().ok()?;
     let uuid = fields.next()?.to_owned();
     // Devices with unified memory report "[N/A]".
-    let mut mebibytes = || Some(fields.next()?.parse::<u64>().unwrap_or(0).saturating_mul(1 << 20));
-    let memory_bytes = mebibytes()?;
-    let used_bytes = mebibytes()?;
+    let mut next_size_bytes = || Some(fields.next()?.parse::<u64>().unwrap_or(0).saturating_mul(1 << 20));
+    let memory_bytes = next_size_bytes()?;
+    let used_bytes = next_size_bytes()?;
     let name = fields.next()?.to_owned();
-    Some(Device {
-        vendor: Vendor::Nvidia,
+    Some(GpuDevice {
+        vendor: GpuVendor::Nvidia,
         index,
         uuid,
         mig_uuid: None,
@@ -94,18 +100,19 @@ fn nvidia_device(line: &str) -> Option<Device> {
     })
 }
 
-/// The columns are found by name: their order and capitalization differ between ROCm versions.
-fn amd_device(header: &[&str], line: &str) -> Option<Device> {
+/// Parses a CSV row from `rocm-smi`. Columns are looked up by name, because their order and capitalization differ
+/// between ROCm versions.
+fn parse_amd_device(header: &[&str], line: &str) -> Option<GpuDevice> {
     let column = |name: &str| line.split(',').nth(header.iter().position(|title| title.eq_ignore_ascii_case(name))?);
-    let bytes = |name: &str| column(name).and_then(|bytes| bytes.parse().ok()).unwrap_or(0);
-    Some(Device {
-        vendor: Vendor::Amd,
+    let parse_size = |name: &str| column(name).and_then(|value| value.parse().ok()).unwrap_or(0);
+    Some(GpuDevice {
+        vendor: GpuVendor::Amd,
         index: column("device")?.strip_prefix("card")?.parse().ok()?,
         uuid: String::new(),
         mig_uuid: None,
         name: column("Card Series").unwrap_or("AMD GPU").to_owned(),
-        memory_bytes: bytes("VRAM Total Memory (B)"),
-        used_bytes: bytes("VRAM Total Used Memory (B)"),
+        memory_bytes: parse_size("VRAM Total Memory (B)"),
+        used_bytes: parse_size("VRAM Total Used Memory (B)"),
         processes: Vec::new(),
     })
 }

@@ -1,13 +1,14 @@
 //! Describes one GPU and the processes that use it.
 
-/// Compute processes that are part of the system, not somebody's job.
+/// Compute processes that belong to the system and do not make a GPU count as occupied.
 const SYSTEM_PROCESSES: [&str; 4] = ["nvidia-cuda-mps-server", "gnome-remote-desktop-daemon", "Xorg", "nxnode.bin"];
-/// Memory that a desktop may use. A device that uses more, and more than an eighth of its memory, is occupied.
-const IDLE_MEMORY_BYTES: u64 = 2 << 30;
+/// GPU memory that a desktop session may use. A device counts as occupied if its usage exceeds both this limit and an
+/// eighth of its total memory.
+const MAX_IDLE_MEMORY_BYTES: u64 = 2 << 30;
 
-/// The maker of a GPU.
+/// A GPU manufacturer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Vendor {
+pub enum GpuVendor {
     /// Detected by `nvidia-smi`.
     Nvidia,
     /// Detected by `rocm-smi`.
@@ -16,42 +17,43 @@ pub enum Vendor {
 
 /// A GPU, or a MIG instance of one.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Device {
-    /// Its maker.
-    pub vendor: Vendor,
-    /// The physical GPU's number in the vendor's tool.
+pub struct GpuDevice {
+    /// The manufacturer.
+    pub vendor: GpuVendor,
+    /// The index of the physical GPU, as reported by the vendor tool.
     pub index: u32,
     /// The physical GPU's UUID; empty if unknown.
     pub uuid: String,
-    /// Its own UUID, if it is a MIG instance.
+    /// The UUID of the MIG instance, or `None` for a physical GPU.
     pub mig_uuid: Option<String>,
-    /// Its model.
+    /// The model name.
     pub name: String,
-    /// Its total memory; 0 if unknown.
+    /// Total memory, or 0 if unknown.
     pub memory_bytes: u64,
-    /// Its memory in use.
+    /// Memory currently in use.
     pub used_bytes: u64,
-    /// The ID and name of each compute process on it.
+    /// The PID and name of each compute process that runs on the device.
     pub processes: Vec<(i32, String)>,
 }
 
-impl Device {
-    /// Returns true if somebody's job uses the device.
+impl GpuDevice {
+    /// Returns true if a user process runs on the device, or its memory usage is above the idle level.
     pub fn is_in_use(&self) -> bool {
-        self.jobs().next().is_some() || self.has_memory_in_use()
+        self.user_processes().next().is_some() || self.exceeds_idle_memory()
     }
 
-    /// Returns the name that selects it. CUDA selects a MIG instance only by UUID.
+    /// Returns the ID that selects this device in variables such as `CUDA_VISIBLE_DEVICES`. This is the index, except
+    /// for MIG instances, which CUDA selects only by UUID.
     pub(super) fn id(&self) -> String {
         self.mig_uuid.clone().unwrap_or_else(|| self.index.to_string())
     }
 
-    pub(super) fn jobs(&self) -> impl Iterator<Item = &(i32, String)> {
+    pub(super) fn user_processes(&self) -> impl Iterator<Item = &(i32, String)> {
         self.processes.iter().filter(|(_, name)| !SYSTEM_PROCESSES.contains(&name.as_str()))
     }
 
-    pub(super) fn has_memory_in_use(&self) -> bool {
-        self.used_bytes > IDLE_MEMORY_BYTES.max(self.memory_bytes / 8)
+    pub(super) fn exceeds_idle_memory(&self) -> bool {
+        self.used_bytes > MAX_IDLE_MEMORY_BYTES.max(self.memory_bytes / 8)
     }
 }
 

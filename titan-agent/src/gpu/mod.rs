@@ -1,7 +1,8 @@
-//! Assigns GPUs to tasks, whole or in fractions, and skips those that other processes occupy.
+//! Assigns entire or fractional GPUs to tasks, skipping GPUs that other processes occupy.
 //!
-//! The manager only counts devices. Which ones a task may use depends on its environment, so the agent has the last word: a
-//! task waits here if other tasks hold the devices, and returns to the manager's queue if other processes do.
+//! The manager only counts devices. The agent picks them, because a task's environment determines which devices the
+//! task may use. If other tasks hold those devices, the task waits on this host. If processes outside Titan occupy
+//! them, the task returns to the manager's queue.
 
 pub mod detect;
 mod device;
@@ -18,201 +19,239 @@ use std::time::{Duration, Instant};
 
 use titan_collections::{SortedMap, SortedSet};
 use titan_platform::sync::lock;
-use titan_proto::command::WHOLE_GPU;
-use titan_proto::message::{Fault, GpuStatus, Outcome};
+use titan_proto::command::THOUSANDTHS_PER_GPU;
+use titan_proto::message::{AttemptOutcome, FailureCause, GpuStatus};
 
-use detect::{Device, Inventory};
-use visibility::{Allowed, Variables, canonical};
+use detect::{GpuDevice, GpuInventory};
+use visibility::{AllowedGpus, EnvLookup, canonical_id};
 
-/// Time between two queries while nothing starts.
+/// Interval at which the monitor thread queries the GPUs.
 const MONITOR_INTERVAL: Duration = Duration::from_secs(2);
-/// Maximum age of the query on which an assignment rests.
-const MAX_SURVEY_AGE: Duration = Duration::from_secs(1);
+/// Maximum age of a snapshot before the GPUs are queried again.
+const MAX_SNAPSHOT_AGE: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Time for which a task waits on this host for an occupied device. By then the manager has a newer status.
+/// How long a task waits for an occupied device before it is requeued. This exceeds [`MONITOR_INTERVAL`], so the
+/// manager has received an updated status by then.
 const OCCUPIED_TIMEOUT: Duration = Duration::from_secs(3);
-/// Maximum number of devices that a status names.
-const MAX_NAMED: usize = 8;
+/// Maximum number of occupied devices that a [`GpuStatus`] lists.
+const MAX_REPORTED_DEVICES: usize = 8;
 
-/// The GPUs of an agent.
+/// Tracks which GPUs are assigned to the agent's tasks.
 #[derive(Debug, Default)]
-pub(crate) struct Gpus {
-    declared: OnceLock<u32>,
-    survey: Mutex<Option<(Instant, Arc<Survey>)>>,
-    /// The thousandths that tasks hold, by canonical name.
-    held: Mutex<SortedMap<String, u32>>,
+pub(crate) struct GpuAllocator {
+    /// The number of GPUs that the cluster file or the allocation assigns to the host, if any.
+    declared_count: OnceLock<u32>,
+    cached_snapshot: Mutex<Option<(Instant, Arc<GpuSnapshot>)>>,
+    /// The assigned fraction of each device, in thousandths, keyed by [`canonical_id`].
+    allocated_devices: Mutex<SortedMap<String, u32>>,
 }
 
-/// The result of a query.
+/// The state of the host's GPUs at the time of a query.
 #[derive(Debug, Default)]
-struct Survey {
-    inventory: Inventory,
-    /// What occupies a device, by canonical name.
-    occupied: SortedMap<String, String>,
+struct GpuSnapshot {
+    inventory: GpuInventory,
+    /// Describes why each occupied device is unavailable, keyed by [`canonical_id`].
+    occupancy: SortedMap<String, String>,
 }
 
-/// What a task asks for.
+/// A task's GPU requirement.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Wish {
+pub(crate) struct GpuRequest {
+    /// The requested amount, in thousandths of a GPU.
     pub(crate) thousandths: u32,
-    pub(crate) skips_occupied: bool,
+    /// Whether to avoid devices that processes outside Titan are using.
+    pub(crate) skip_occupied: bool,
 }
 
-/// Devices that a task holds until this is dropped.
+/// The devices assigned to a task. They are released on drop.
 #[derive(Debug)]
-pub(crate) struct Assignment {
-    gpus: Arc<Gpus>,
-    devices: Vec<String>,
-    thousandths_each: u32,
-    pub(crate) variables: Vec<(&'static str, String)>,
+pub(crate) struct GpuAssignment {
+    allocator: Arc<GpuAllocator>,
+    device_ids: Vec<String>,
+    thousandths_per_device: u32,
+    pub(crate) env_vars: Vec<(&'static str, String)>,
 }
 
-impl Gpus {
-    pub(crate) fn declare(&self, count: Option<u32>) {
+impl GpuAllocator {
+    pub(crate) fn set_declared_count(&self, count: Option<u32>) {
         if let Some(count) = count {
-            self.declared.get_or_init(|| count);
+            self.declared_count.get_or_init(|| count);
         }
     }
 
-    /// Starts a thread that passes each new status to `report`, as long as that returns true.
-    pub(crate) fn monitor(self: &Arc<Self>, report: impl Fn(GpuStatus) -> bool + Send + 'static) -> io::Result<()> {
-        let gpus = Arc::clone(self);
-        let monitor = move || {
-            let mut last = None;
+    /// Spawns a thread that calls `report` whenever the GPU status changes.
+    ///
+    /// The thread exits when `report` returns false, or after the first report if no vendor tool is installed.
+    pub(crate) fn spawn_monitor(
+        self: &Arc<Self>,
+        report: impl Fn(GpuStatus) -> bool + Send + 'static,
+    ) -> io::Result<()> {
+        let allocator = Arc::clone(self);
+        let monitor_loop = move || {
+            let mut last_status = None;
             loop {
-                let survey = gpus.survey();
-                let status = gpus.status(&survey, &|name| std::env::var(name).ok());
-                if (last.replace(status.clone()).as_ref() != Some(&status) && !report(status))
-                    || !survey.inventory.has_tool
+                let snapshot = allocator.snapshot();
+                let status = allocator.status(&snapshot, &|name| std::env::var(name).ok());
+                if (last_status.replace(status.clone()).as_ref() != Some(&status) && !report(status))
+                    || !snapshot.inventory.has_vendor_tool
                 {
                     return;
                 }
                 thread::sleep(MONITOR_INTERVAL);
             }
         };
-        thread::Builder::new().name("gpus".to_owned()).spawn(monitor).map(drop)
+        thread::Builder::new().name("gpus".to_owned()).spawn(monitor_loop).map(drop)
     }
 
-    fn status(&self, survey: &Survey, variables: Variables<'_>) -> GpuStatus {
-        let allowed = Allowed::of(&survey.inventory, self.declared.get().copied(), variables);
-        let held = lock(&self.held);
-        // The manager already counts the devices that tasks hold.
-        let free =
-            allowed.ids.iter().map(|id| canonical(&survey.inventory, id)).filter(|name| !held.contains_key(name));
-        let reasons: Vec<String> =
-            free.filter_map(|name| Some(format!("GPU {name} {}", survey.occupied.get(&name)?))).collect();
-        let reason = reasons[..reasons.len().min(MAX_NAMED)].join(", ");
-        GpuStatus { total: allowed.ids.len() as u32, occupied: reasons.len() as u32, reason }
+    fn status(&self, snapshot: &GpuSnapshot, get_env: EnvLookup<'_>) -> GpuStatus {
+        let allowed_gpus = AllowedGpus::resolve(&snapshot.inventory, self.declared_count.get().copied(), get_env);
+        let allocations = lock(&self.allocated_devices);
+        // Skip devices that are assigned to tasks, because the manager already accounts for them.
+        let unallocated_ids = allowed_gpus
+            .ids
+            .iter()
+            .map(|id| canonical_id(&snapshot.inventory, id))
+            .filter(|device_id| !allocations.contains_key(device_id));
+        let reasons: Vec<String> = unallocated_ids
+            .filter_map(|device_id| Some(format!("GPU {device_id} {}", snapshot.occupancy.get(&device_id)?)))
+            .collect();
+        let reason = reasons[..reasons.len().min(MAX_REPORTED_DEVICES)].join(", ");
+        GpuStatus { total: allowed_gpus.ids.len() as u32, occupied: reasons.len() as u32, reason }
     }
 
-    fn survey(&self) -> Arc<Survey> {
-        let mut last = lock(&self.survey);
-        if let Some((_, survey)) =
-            last.as_ref().filter(|(at, it)| at.elapsed() < MAX_SURVEY_AGE || !it.inventory.has_tool)
-        {
-            return Arc::clone(survey);
+    /// Returns the cached snapshot if it is recent, and queries the GPUs otherwise.
+    fn snapshot(&self) -> Arc<GpuSnapshot> {
+        let mut cache = lock(&self.cached_snapshot);
+        if let Some((_, snapshot)) = cache.as_ref().filter(|(queried_at, snapshot)| {
+            queried_at.elapsed() < MAX_SNAPSHOT_AGE || !snapshot.inventory.has_vendor_tool
+        }) {
+            return Arc::clone(snapshot);
         }
-        let mut held: SortedSet<String> = lock(&self.held).keys().cloned().collect();
-        let output = Command::new("/bin/sh").args(["-c", detect::SCRIPT]).stdin(Stdio::null()).output();
-        let inventory =
-            Inventory::parse(String::from_utf8_lossy(&output.map(|it| it.stdout).unwrap_or_default()).lines());
-        held.extend(lock(&self.held).keys().cloned());
-        let own = titan_platform::tree::descendants(rustix::process::getpid());
-        let own: SortedSet<i32> = own.into_iter().flatten().map(rustix::process::Pid::as_raw_pid).collect();
-        Arc::clone(&last.insert((Instant::now(), Arc::new(Survey::of(inventory, &own, &held)))).1)
+        // A task may start or finish during the query, so record the assigned devices both before and after it.
+        let mut allocated_devices: SortedSet<String> = lock(&self.allocated_devices).keys().cloned().collect();
+        let output = Command::new("/bin/sh").args(["-c", detect::DETECTION_SCRIPT]).stdin(Stdio::null()).output();
+        let inventory = GpuInventory::parse(
+            String::from_utf8_lossy(&output.map(|output| output.stdout).unwrap_or_default()).lines(),
+        );
+        allocated_devices.extend(lock(&self.allocated_devices).keys().cloned());
+        let agent_pids = titan_platform::tree::descendants(rustix::process::getpid());
+        let agent_pids: SortedSet<i32> =
+            agent_pids.into_iter().flatten().map(rustix::process::Pid::as_raw_pid).collect();
+        Arc::clone(
+            &cache.insert((Instant::now(), Arc::new(GpuSnapshot::new(inventory, &agent_pids, &allocated_devices)))).1,
+        )
     }
 
-    /// Waits for devices. The error is the attempt's outcome.
+    /// Blocks until the requested devices are free, and assigns them.
+    ///
+    /// On failure or cancellation, returns the outcome to report for the attempt.
     pub(crate) fn assign(
         self: &Arc<Self>,
-        wish: Wish,
-        variables: Variables<'_>,
+        request: GpuRequest,
+        get_env: EnvLookup<'_>,
         host: &str,
         is_stopped: impl Fn() -> bool,
-    ) -> Result<Assignment, Outcome> {
+    ) -> Result<GpuAssignment, AttemptOutcome> {
         let started = Instant::now();
         while !is_stopped() {
-            let survey = self.survey();
-            let allowed = Allowed::of(&survey.inventory, self.declared.get().copied(), variables);
-            let needed = wish.thousandths.div_ceil(WHOLE_GPU) as usize;
-            let available = allowed.ids.len();
-            if available < needed {
-                return Err(Outcome::failed_by_host(format!(
-                    "the task needs {needed} of the GPUs of {host}, but its environment allows {available} (see CUDA_VISIBLE_DEVICES)"
+            let snapshot = self.snapshot();
+            let allowed_gpus = AllowedGpus::resolve(&snapshot.inventory, self.declared_count.get().copied(), get_env);
+            let required_count = request.thousandths.div_ceil(THOUSANDTHS_PER_GPU) as usize;
+            let allowed_count = allowed_gpus.ids.len();
+            if allowed_count < required_count {
+                return Err(AttemptOutcome::host_unsuitable(format!(
+                    "the task needs {required_count} of the GPUs of {host}, but its environment allows {allowed_count} (see CUDA_VISIBLE_DEVICES)"
                 )));
             }
-            if let Some(assignment) = self.try_assign(wish, &survey, &allowed, variables) {
+            if let Some(assignment) = self.try_assign(request, &snapshot, &allowed_gpus, get_env) {
                 return Ok(assignment);
             }
-            let occupant =
-                |id: &String| Some(format!("GPU {id} {}", survey.occupied.get(&canonical(&survey.inventory, id))?));
-            if let Some(reason) = allowed
+            let describe_occupancy = |id: &String| {
+                Some(format!("GPU {id} {}", snapshot.occupancy.get(&canonical_id(&snapshot.inventory, id))?))
+            };
+            if let Some(reason) = allowed_gpus
                 .ids
                 .iter()
-                .find_map(occupant)
-                .filter(|_| wish.skips_occupied && started.elapsed() > OCCUPIED_TIMEOUT)
+                .find_map(describe_occupancy)
+                .filter(|_| request.skip_occupied && started.elapsed() > OCCUPIED_TIMEOUT)
             {
-                return Err(Outcome::Failed { reason, fault: Fault::Busy, result: None });
+                return Err(AttemptOutcome::Failed { reason, cause: FailureCause::GpuBusy, result: None });
             }
             thread::sleep(POLL_INTERVAL);
         }
-        Err(Outcome::Cancelled)
+        Err(AttemptOutcome::Cancelled)
     }
 
-    /// A fraction goes to the fullest device that has room, which keeps whole devices free.
+    /// Assigns devices if enough of them are free.
+    ///
+    /// A fractional request goes to the fullest device that still fits it, which leaves other devices entirely free.
     fn try_assign(
         self: &Arc<Self>,
-        wish: Wish,
-        survey: &Survey,
-        allowed: &Allowed,
-        variables: Variables<'_>,
-    ) -> Option<Assignment> {
-        let count = wish.thousandths.div_ceil(WHOLE_GPU) as usize;
-        let thousandths_each = wish.thousandths.min(WHOLE_GPU);
-        let mut held = lock(&self.held);
-        let used = |name: &String| held.get(name).copied().unwrap_or(0);
-        let mut free: Vec<(&str, String)> =
-            allowed.ids.iter().map(|id| (id.as_str(), canonical(&survey.inventory, id))).collect();
-        // A CUDA process cannot combine MIG instances, so a task with several devices waits for physical GPUs if there are enough.
+        request: GpuRequest,
+        snapshot: &GpuSnapshot,
+        allowed_gpus: &AllowedGpus,
+        get_env: EnvLookup<'_>,
+    ) -> Option<GpuAssignment> {
+        let count = request.thousandths.div_ceil(THOUSANDTHS_PER_GPU) as usize;
+        let thousandths_per_device = request.thousandths.min(THOUSANDTHS_PER_GPU);
+        let mut allocations = lock(&self.allocated_devices);
+        let used_thousandths = |device_id: &String| allocations.get(device_id).copied().unwrap_or(0);
+        let mut candidates: Vec<(&str, String)> =
+            allowed_gpus.ids.iter().map(|id| (id.as_str(), canonical_id(&snapshot.inventory, id))).collect();
+        // A CUDA process cannot combine MIG instances, so a multi-GPU task waits for physical GPUs if it is allowed to
+        // use enough of them.
         let is_physical = |id: &str| !id.starts_with("MIG-");
-        if count > 1 && allowed.ids.iter().filter(|id| is_physical(id)).count() >= count {
-            free.retain(|(id, _)| is_physical(id));
+        if count > 1 && allowed_gpus.ids.iter().filter(|id| is_physical(id)).count() >= count {
+            candidates.retain(|(id, _)| is_physical(id));
         }
-        free.retain(|(_, name)| {
-            used(name) + thousandths_each <= WHOLE_GPU && !(wish.skips_occupied && survey.occupied.contains_key(name))
+        candidates.retain(|(_, device_id)| {
+            used_thousandths(device_id) + thousandths_per_device <= THOUSANDTHS_PER_GPU
+                && !(request.skip_occupied && snapshot.occupancy.contains_key(device_id))
         });
-        titan_collections::sort_by_key(&mut free, |(_, name)| std::cmp::Reverse(used(name)));
-        let (ids, devices): (Vec<&str>, Vec<String>) = free.get(..count)?.iter().cloned().unzip();
-        devices.iter().for_each(|name| *held.entry(name.clone()).or_default() += thousandths_each);
-        let variables = allowed.variables(&ids, wish.skips_occupied, variables);
-        Some(Assignment { gpus: Arc::clone(self), devices, thousandths_each, variables })
+        titan_collections::sort_by_key(&mut candidates, |(_, device_id)| {
+            std::cmp::Reverse(used_thousandths(device_id))
+        });
+        let (visible_ids, device_ids): (Vec<&str>, Vec<String>) = candidates.get(..count)?.iter().cloned().unzip();
+        device_ids
+            .iter()
+            .for_each(|device_id| *allocations.entry(device_id.clone()).or_default() += thousandths_per_device);
+        let env_vars = allowed_gpus.visibility_env_vars(&visible_ids, request.skip_occupied, get_env);
+        Some(GpuAssignment { allocator: Arc::clone(self), device_ids, thousandths_per_device, env_vars })
     }
 }
 
-impl Survey {
-    /// `own` are the agent's processes, and `held` the devices that its tasks held during the query.
-    fn of(inventory: Inventory, own: &SortedSet<i32>, held: &SortedSet<String>) -> Self {
-        let occupant = |device: &Device| {
-            let is_held = held.contains(&device.id());
-            // In a container, the agent's own processes are listed under IDs that do not exist there.
-            let may_be_own = |pid: &i32| own.contains(pid) || (is_held && !titan_platform::machine::has_process(*pid));
-            match device.jobs().find(|(pid, _)| !may_be_own(pid)) {
+impl GpuSnapshot {
+    /// Determines which devices are occupied by processes outside the agent.
+    ///
+    /// `allocated_devices` are the devices that were assigned to tasks while the query ran.
+    fn new(inventory: GpuInventory, agent_pids: &SortedSet<i32>, allocated_devices: &SortedSet<String>) -> Self {
+        let describe_occupancy = |device: &GpuDevice| {
+            let is_allocated = allocated_devices.contains(&device.id());
+            // If the agent runs in a container, the tool reports the agent's processes under host PIDs, which do not
+            // exist inside the container.
+            let may_belong_to_agent = |pid: &i32| {
+                agent_pids.contains(pid) || (is_allocated && !titan_platform::machine::process_exists(*pid))
+            };
+            match device.user_processes().find(|(pid, _)| !may_belong_to_agent(pid)) {
                 Some((pid, name)) => Some(format!("is used by {name} (pid {pid})")),
-                None if device.has_memory_in_use() && !is_held => {
+                None if device.exceeds_idle_memory() && !is_allocated => {
                     Some("has its memory in use by another process".to_owned())
                 }
                 None => None,
             }
         };
-        let occupied = inventory.usable().filter_map(|device| Some((device.id(), occupant(device)?))).collect();
-        Self { inventory, occupied }
+        let occupancy =
+            inventory.usable_devices().filter_map(|device| Some((device.id(), describe_occupancy(device)?))).collect();
+        Self { inventory, occupancy }
     }
 }
 
-impl Drop for Assignment {
+impl Drop for GpuAssignment {
     fn drop(&mut self) {
-        let mut held = lock(&self.gpus.held);
-        self.devices.iter().for_each(|name| *held.entry(name.clone()).or_default() -= self.thousandths_each);
-        held.retain(|_, thousandths| *thousandths > 0);
+        let mut allocations = lock(&self.allocator.allocated_devices);
+        self.device_ids
+            .iter()
+            .for_each(|device_id| *allocations.entry(device_id.clone()).or_default() -= self.thousandths_per_device);
+        allocations.retain(|_, thousandths| *thousandths > 0);
     }
 }

@@ -1,9 +1,10 @@
-//! The samples follow the output formats of `nvidia-smi` and `rocm-smi`. They do not come from real devices.
+//! Tests of GPU detection and assignment. The sample outputs imitate `nvidia-smi` and `rocm-smi`, and were not captured
+//! from real devices.
 
-use super::detect::Vendor;
+use super::detect::GpuVendor;
 use super::*;
 
-const NVIDIA: &str = "[nvidia]
+const NVIDIA_OUTPUT: &str = "[nvidia]
 0, GPU-aaaa-0, 24564, 300, NVIDIA GeForce RTX 4090
 1, GPU-bbbb-1, 24564, 9000, NVIDIA GeForce RTX 4090
 2, GPU-cccc-2, [N/A], [N/A], NVIDIA GB10
@@ -12,100 +13,110 @@ WARNING: infoROM is corrupted at gpu 0000:01:00.0
 GPU-aaaa-0, 77, /usr/libexec/gnome-remote-desktop-daemon
 GPU-bbbb-1, 1, /home/kim/env/bin/python3";
 
-const AMD: &str = "[amd]
+const AMD_OUTPUT: &str = "[amd]
 
 device,VRAM Total Memory (B),VRAM Total Used Memory (B),Card series,Card model,Card vendor,Card SKU
 card0,17163091968,9000000000,Radeon RX 6800,0x73bf,Advanced Micro Devices, Inc. [AMD/ATI],001
 card1,17163091968,10854400,Radeon RX 6800,0x73bf,Advanced Micro Devices, Inc. [AMD/ATI],001
 card2,536870912,26079232,Raphael,0x164e,Advanced Micro Devices, Inc. [AMD/ATI],RAPHAEL";
 
-fn survey(text: &str) -> Survey {
-    Survey::of(Inventory::parse(text.lines()), &SortedSet::new(), &SortedSet::new())
+fn snapshot(tool_output: &str) -> GpuSnapshot {
+    GpuSnapshot::new(GpuInventory::parse(tool_output.lines()), &SortedSet::new(), &SortedSet::new())
 }
 
-fn lookup(variables: &str) -> impl Fn(&str) -> Option<String> {
+fn env_lookup(env_vars: &str) -> impl Fn(&str) -> Option<String> {
     move |name| {
-        variables.split(' ').find_map(|variable| variable.strip_prefix(name)?.strip_prefix('=')).map(str::to_owned)
+        env_vars.split(' ').find_map(|variable| variable.strip_prefix(name)?.strip_prefix('=')).map(str::to_owned)
     }
 }
 
-fn assign(gpus: &Arc<Gpus>, text: &str, variables: &str, thousandths: u32) -> Option<Assignment> {
-    let survey = survey(text);
-    let variables = lookup(variables);
-    let allowed = Allowed::of(&survey.inventory, None, &variables);
-    gpus.try_assign(Wish { thousandths, skips_occupied: true }, &survey, &allowed, &variables)
+fn assign(allocator: &Arc<GpuAllocator>, tool_output: &str, env_vars: &str, thousandths: u32) -> Option<GpuAssignment> {
+    let snapshot = snapshot(tool_output);
+    let get_env = env_lookup(env_vars);
+    let allowed_gpus = AllowedGpus::resolve(&snapshot.inventory, None, &get_env);
+    allocator.try_assign(GpuRequest { thousandths, skip_occupied: true }, &snapshot, &allowed_gpus, &get_env)
 }
 
-fn value<'a>(assignment: &'a Assignment, name: &str) -> &'a str {
-    &assignment.variables.iter().find(|(variable, _)| *variable == name).unwrap().1
+fn env_value<'a>(assignment: &'a GpuAssignment, name: &str) -> &'a str {
+    &assignment.env_vars.iter().find(|(variable, _)| *variable == name).unwrap().1
 }
 
 #[test]
-fn devices_of_both_vendors_are_detected() {
-    let devices = Inventory::parse(format!("{NVIDIA}\n{AMD}").lines()).devices;
-    let found: Vec<_> =
-        devices.iter().map(|it| (it.vendor, it.index, it.name.as_str(), it.memory_bytes >> 20)).collect();
-    assert_eq!(found.len(), 6);
+fn detects_nvidia_and_amd_devices() {
+    let devices = GpuInventory::parse(format!("{NVIDIA_OUTPUT}\n{AMD_OUTPUT}").lines()).devices;
+    let summaries: Vec<_> = devices
+        .iter()
+        .map(|device| (device.vendor, device.index, device.name.as_str(), device.memory_bytes >> 20))
+        .collect();
+    assert_eq!(summaries.len(), 6);
     assert_eq!(
-        found[1..4],
+        summaries[1..4],
         [
-            (Vendor::Nvidia, 1, "NVIDIA GeForce RTX 4090", 24_564),
-            (Vendor::Nvidia, 2, "NVIDIA GB10", 0),
-            (Vendor::Amd, 0, "Radeon RX 6800", 16_368)
+            (GpuVendor::Nvidia, 1, "NVIDIA GeForce RTX 4090", 24_564),
+            (GpuVendor::Nvidia, 2, "NVIDIA GB10", 0),
+            (GpuVendor::Amd, 0, "Radeon RX 6800", 16_368)
         ]
     );
-    assert_eq!(Inventory::parse("[nvidia]\nNVIDIA-SMI has failed, because of the driver".lines()).devices, []);
+    assert_eq!(GpuInventory::parse("[nvidia]\nNVIDIA-SMI has failed, because of the driver".lines()).devices, []);
 }
 
 #[test]
-fn no_device_outside_the_inherited_or_configured_list_is_allowed() {
-    for (text, declared, variables, expected) in [
-        (NVIDIA, None, "", "0,1,2"),
-        (AMD, None, "", "0,1"),
+fn allowed_gpus_respect_inherited_and_configured_lists() {
+    for (tool_output, declared_count, env_vars, expected) in [
+        (NVIDIA_OUTPUT, None, "", "0,1,2"),
+        (AMD_OUTPUT, None, "", "0,1"),
         ("", Some(2), "", "0,1"),
         ("", Some(4), "CUDA_VISIBLE_DEVICES=3,GPU-7,3", "3,GPU-7"),
-        (NVIDIA, Some(2), "CUDA_VISIBLE_DEVICES=", ""),
-        (NVIDIA, None, "CUDA_VISIBLE_DEVICES=1,-1,2", "1"),
-        (NVIDIA, None, "TITAN_GPUS=2,0", "2,0"),
-        (NVIDIA, None, "TITAN_GPUS=1,2 CUDA_VISIBLE_DEVICES=GPU-aaaa,GPU-cccc", "GPU-cccc"),
-        (AMD, None, "ROCR_VISIBLE_DEVICES=1,2 HIP_VISIBLE_DEVICES=1", "2"),
-        (AMD, None, "ROCR_VISIBLE_DEVICES=1 CUDA_VISIBLE_DEVICES=1", "1"),
+        (NVIDIA_OUTPUT, Some(2), "CUDA_VISIBLE_DEVICES=", ""),
+        (NVIDIA_OUTPUT, None, "CUDA_VISIBLE_DEVICES=1,-1,2", "1"),
+        (NVIDIA_OUTPUT, None, "TITAN_GPUS=2,0", "2,0"),
+        (NVIDIA_OUTPUT, None, "TITAN_GPUS=1,2 CUDA_VISIBLE_DEVICES=GPU-aaaa,GPU-cccc", "GPU-cccc"),
+        (AMD_OUTPUT, None, "ROCR_VISIBLE_DEVICES=1,2 HIP_VISIBLE_DEVICES=1", "2"),
+        (AMD_OUTPUT, None, "ROCR_VISIBLE_DEVICES=1 CUDA_VISIBLE_DEVICES=1", "1"),
         ("", Some(4), "ZE_AFFINITY_MASK=2,3", "2,3"),
     ] {
         assert_eq!(
-            Allowed::of(&survey(text).inventory, declared, &lookup(variables)).ids.join(","),
+            AllowedGpus::resolve(&snapshot(tool_output).inventory, declared_count, &env_lookup(env_vars)).ids.join(","),
             expected,
-            "{variables}"
+            "{env_vars}"
         );
     }
 }
 
 #[test]
-fn occupied_devices_are_skipped_and_named() {
-    let gpus = Arc::new(Gpus::default());
-    let status = gpus.status(&survey(NVIDIA), &lookup(""));
+fn occupied_devices_are_skipped_and_reported() {
+    let allocator = Arc::new(GpuAllocator::default());
+    let status = allocator.status(&snapshot(NVIDIA_OUTPUT), &env_lookup(""));
     assert_eq!(status, GpuStatus { total: 3, occupied: 1, reason: "GPU 1 is used by python3 (pid 1)".to_owned() });
-    assert!(assign(&gpus, NVIDIA, "", 3_000).is_none());
-    assert_eq!(value(&assign(&gpus, NVIDIA, "", 2_000).unwrap(), "CUDA_VISIBLE_DEVICES"), "0,2");
-    let own = Survey::of(Inventory::parse(NVIDIA.lines()), &SortedSet::from([1]), &SortedSet::from(["1".to_owned()]));
-    assert_eq!(own.occupied, SortedMap::new());
+    assert!(assign(&allocator, NVIDIA_OUTPUT, "", 3_000).is_none());
+    assert_eq!(env_value(&assign(&allocator, NVIDIA_OUTPUT, "", 2_000).unwrap(), "CUDA_VISIBLE_DEVICES"), "0,2");
+    // GPU 1 is not occupied if it is assigned to a task and PID 1 belongs to the agent.
+    let snapshot_with_agent_task = GpuSnapshot::new(
+        GpuInventory::parse(NVIDIA_OUTPUT.lines()),
+        &SortedSet::from([1]),
+        &SortedSet::from(["1".to_owned()]),
+    );
+    assert_eq!(snapshot_with_agent_task.occupancy, SortedMap::new());
 }
 
 #[test]
-fn fractions_fill_one_device_before_the_next() {
-    let gpus = Arc::new(Gpus::default());
-    let mut halves: Vec<_> = std::iter::from_fn(|| assign(&gpus, NVIDIA, "", 500)).collect();
-    assert_eq!(halves.iter().map(|half| value(half, "CUDA_VISIBLE_DEVICES")).collect::<Vec<_>>(), ["0", "0", "2", "2"]);
+fn fractional_requests_fill_one_device_first() {
+    let allocator = Arc::new(GpuAllocator::default());
+    let mut halves: Vec<_> = std::iter::from_fn(|| assign(&allocator, NVIDIA_OUTPUT, "", 500)).collect();
+    assert_eq!(
+        halves.iter().map(|half| env_value(half, "CUDA_VISIBLE_DEVICES")).collect::<Vec<_>>(),
+        ["0", "0", "2", "2"]
+    );
     halves.truncate(3);
-    assert!(assign(&gpus, NVIDIA, "", 1_000).is_none());
+    assert!(assign(&allocator, NVIDIA_OUTPUT, "", 1_000).is_none());
     halves.truncate(2);
-    assert_eq!(value(&assign(&gpus, NVIDIA, "", 1_000).unwrap(), "ZE_AFFINITY_MASK"), "2");
+    assert_eq!(env_value(&assign(&allocator, NVIDIA_OUTPUT, "", 1_000).unwrap(), "ZE_AFFINITY_MASK"), "2");
 }
 
 #[test]
-fn on_amd_hosts_the_other_variables_count_within_the_rocr_list() {
-    let assignment = assign(&Arc::default(), AMD, "", 1_000).unwrap();
-    let values =
-        ["ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES"].map(|name| value(&assignment, name));
+fn amd_indices_are_relative_to_rocr_list() {
+    let assignment = assign(&Arc::default(), AMD_OUTPUT, "", 1_000).unwrap();
+    let values = ["ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES"]
+        .map(|name| env_value(&assignment, name));
     assert_eq!(values, ["1", "0", "0"]);
 }

@@ -1,131 +1,137 @@
-//! The state of one attempt of a command, and the values that depend on it: its environment and its placeholders.
+//! The state of a single command attempt, from which its environment and placeholder values are derived.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
-use titan_proto::command::{Blank, CommandJob, CommandTask};
+use titan_proto::command::{AgentPlaceholder, CommandJob, CommandTask};
 use titan_proto::id::{AttemptId, TaskId};
-use titan_proto::message::{Fault, Outcome};
+use titan_proto::message::{AttemptOutcome, FailureCause};
 
-use super::environment::{Environment, Inherited, SETUP_FILE};
-use super::host::Host;
-use super::limits::Share;
-use super::output::Sink;
-use super::search::Found;
-use super::service::Replica;
-use super::stop::Stop;
+use super::environment::{BaseEnvironment, SETUP_FILE_ENV, TaskEnvironment};
+use super::host_context::HostContext;
+use super::output_sink::OutputSink;
+use super::path_search::ProgramCache;
+use super::resources::ResourceGrant;
+use super::service::ServiceReplica;
+use super::stop::StopHandle;
 use crate::executor::{AttemptEvent, AttemptReporter};
-use crate::files::Staged;
-use crate::files::kept::AttemptKey;
+use crate::files::StagedInputs;
+use crate::files::retained::AttemptKey;
 
-/// A job, and the environment that its setup left once that has run.
+/// A command job, together with the cached state that its attempts share.
 #[derive(Debug)]
-pub(super) struct LoadedJob {
+pub(super) struct LoadedCommandJob {
     pub(super) spec: CommandJob,
-    pub(super) environment: Mutex<Option<Result<Arc<Inherited>, Outcome>>>,
-    pub(super) found: Found,
+    /// The environment that the setup script produced, or its failure. `None` until the script has run.
+    pub(super) setup_result: Mutex<Option<Result<Arc<BaseEnvironment>, AttemptOutcome>>>,
+    pub(super) program_cache: ProgramCache,
 }
 
-/// An attempt, with all that its thread needs.
-pub(super) struct Attempt {
+/// Everything that a thread needs to run one attempt of a command task.
+pub(super) struct CommandAttempt {
     pub(super) id: AttemptId,
     pub(super) task: TaskId,
-    pub(super) tried: u32,
-    /// Number of its slot, from 1. No two running attempts have the same.
+    /// The 1-based attempt number, which increases with each retry of the task.
+    pub(super) attempt_number: u32,
+    /// The 1-based slot number, which is unique among running attempts.
     pub(super) slot: u32,
-    pub(super) job: Arc<LoadedJob>,
+    pub(super) job: Arc<LoadedCommandJob>,
     pub(super) command: CommandTask,
-    pub(super) staged: Staged,
-    pub(super) host: Arc<Host>,
-    pub(super) sink: Sink,
+    pub(super) inputs: StagedInputs,
+    pub(super) host: Arc<HostContext>,
+    pub(super) sink: OutputSink,
     /// The replica, if the attempt runs a service.
-    pub(super) replica: Option<Replica>,
+    pub(super) replica: Option<ServiceReplica>,
     pub(super) reporter: AttemptReporter,
-    pub(super) stop: Arc<Stop>,
+    pub(super) stop_handle: Arc<StopHandle>,
 }
 
-impl Attempt {
+impl CommandAttempt {
     pub(super) fn key(&self) -> AttemptKey {
         AttemptKey { task: self.task, attempt: self.id }
     }
 
-    pub(super) fn warn(&self, text: String) {
-        self.host.warn(&self.reporter, text);
+    pub(super) fn warn(&self, message: String) {
+        self.host.warn(&self.reporter, message);
     }
 
-    /// Takes the resources that the job asks for, and warns if other processes occupy the GPUs.
-    pub(super) fn take_share(
+    /// Acquires the resources that the job requests. Warns the user if processes outside Titan occupy the GPUs.
+    pub(super) fn acquire_resources(
         &self,
-        environment: &Environment,
+        environment: &TaskEnvironment,
         is_stopped: impl Fn() -> bool,
-    ) -> Result<Share, Outcome> {
-        let share = self.host.shares.take(&self.job.spec, &self.host.name, environment, is_stopped);
-        if let Err(Outcome::Failed { reason, fault: Fault::Busy, .. }) = &share {
+    ) -> Result<ResourceGrant, AttemptOutcome> {
+        let grant = self.host.resources.acquire(&self.job.spec, &self.host.name, environment, is_stopped);
+        if let Err(AttemptOutcome::Failed { reason, cause: FailureCause::GpuBusy, .. }) = &grant {
             self.warn(format!("a task is waiting for a free GPU: {reason}"));
         }
-        share
+        grant
     }
 
-    pub(super) fn task_environment(&self, inherited: Arc<Inherited>) -> Result<Environment, Outcome> {
-        let mut environment = self.common_environment(inherited)?;
-        self.host.services.tell(&self.job.spec.needs, &mut environment)?;
+    pub(super) fn task_environment(&self, base_env: Arc<BaseEnvironment>) -> Result<TaskEnvironment, AttemptOutcome> {
+        let mut environment = self.common_environment(base_env)?;
+        self.host.services.set_env_vars(&self.job.spec.required_services, &mut environment)?;
         if let Some(replica) = &self.replica {
-            replica.tell(&mut environment);
+            replica.set_env_vars(&mut environment);
         }
         environment.set("TITAN_TASK_ID", self.command.number.to_string());
-        environment.set("TITAN_ATTEMPT", self.tried.to_string());
+        environment.set("TITAN_ATTEMPT", self.attempt_number.to_string());
         environment.set("TITAN_SLOT", self.slot.to_string());
         Ok(environment)
     }
 
-    /// Makes the environment of the setup of the attempt's job: what its tasks have, but for what differs between them. The
-    /// setup leaves its own environment in `file`.
-    pub(super) fn setup_environment(&self, file: &Path) -> Result<Environment, Outcome> {
-        let mut environment = self.common_environment(Inherited::of_agent())?;
-        environment.set(SETUP_FILE, file);
+    /// Builds the environment of the job's setup script, which omits the task-specific variables. The script writes its
+    /// final environment to `env_file`.
+    pub(super) fn setup_environment(&self, env_file: &Path) -> Result<TaskEnvironment, AttemptOutcome> {
+        let mut environment = self.common_environment(BaseEnvironment::from_agent())?;
+        environment.set(SETUP_FILE_ENV, env_file);
         Ok(environment)
     }
 
-    /// Makes the part that a task's environment and a setup's have in common.
-    fn common_environment(&self, inherited: Arc<Inherited>) -> Result<Environment, Outcome> {
-        let mut environment = Environment::new(inherited);
+    /// Builds the variables that tasks and setup scripts have in common.
+    fn common_environment(&self, base_env: Arc<BaseEnvironment>) -> Result<TaskEnvironment, AttemptOutcome> {
+        let mut environment = TaskEnvironment::new(base_env);
         for (name, value) in self.job.spec.env.iter().chain(&self.command.env) {
-            let value = value.0.filled(|blank| self.fill(blank))?;
+            let value = value.0.expand(|placeholder| self.resolve_placeholder(placeholder))?;
             environment.set(OsString::from_vec(name.clone()), OsString::from_vec(value));
         }
-        environment.set("TITAN_BATCH_ID", &self.host.batch);
+        environment.set("TITAN_BATCH_ID", &self.host.batch_id);
         environment.set("TITAN_JOB_ID", &self.job.spec.name);
         environment.set("TITAN_HOST", &self.host.name);
         Ok(environment)
     }
 
-    /// Returns the text for a part of a word that only the agent knows.
-    pub(super) fn fill(&self, blank: &Blank) -> Result<String, Outcome> {
-        let own = self.replica.as_ref().map(|replica| &replica.endpoint);
-        let found = match blank {
-            Blank::Slot => Some(self.slot.to_string()),
-            Blank::Address => own.map(|own| own.address.to_string()),
-            Blank::Port(name) => own.and_then(|own| {
-                let port = own.ports.iter().find(|(port, _)| port == name)?;
-                Some(port.1.to_string())
+    /// Returns the value of a placeholder that only the agent can resolve, such as a slot number or a port.
+    pub(super) fn resolve_placeholder(&self, placeholder: &AgentPlaceholder) -> Result<String, AttemptOutcome> {
+        let endpoint = self.replica.as_ref().map(|replica| &replica.endpoint);
+        let value = match placeholder {
+            AgentPlaceholder::Slot => Some(self.slot.to_string()),
+            AgentPlaceholder::Address => endpoint.map(|endpoint| endpoint.address.to_string()),
+            AgentPlaceholder::Port(name) => endpoint.and_then(|endpoint| {
+                let (_, port) = endpoint.ports.iter().find(|(port_name, _)| port_name == name)?;
+                Some(port.to_string())
             }),
-            Blank::Service { name, port } => {
-                // Another try asks another replica.
-                let turn = self.command.number + u64::from(self.tried);
-                self.host.services.place(name, port.as_deref(), turn)
+            AgentPlaceholder::Service { name, port } => {
+                // Include the attempt number, so that a retry connects to a different replica.
+                let round_robin_index = self.command.number + u64::from(self.attempt_number);
+                self.host.services.select_address(name, port.as_deref(), round_robin_index)
             }
         };
-        // The manager looks again when the service is up. Its word of that may be on the way.
-        found.ok_or_else(|| Outcome::inputs_moved(format!("{blank} is not currently available on {}", self.host.name)))
+        // The manager's message about the service may still be in flight. With this outcome, the manager retries the
+        // task once the service is up.
+        value.ok_or_else(|| {
+            AttemptOutcome::inputs_changed(format!("{placeholder} is not currently available on {}", self.host.name))
+        })
     }
 
-    /// Takes what a replica has written. It goes to the service's log, and is no result.
-    pub(super) fn take_words(&mut self, piece: &[u8]) -> bool {
+    /// Sends a replica's output to the service log instead of the task result. Returns false, and does nothing, if the
+    /// attempt is not a replica.
+    pub(super) fn log_replica_output(&mut self, chunk: &[u8]) -> bool {
         let Some(replica) = &mut self.replica else { return false };
-        replica.hear(piece);
-        self.reporter.report(AttemptEvent::Said(self.task, piece.to_vec()), true);
+        replica.append_log(chunk);
+        self.reporter.report(AttemptEvent::ServiceLog(self.task, chunk.to_vec()), true);
         true
     }
 }

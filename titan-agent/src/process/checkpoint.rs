@@ -1,4 +1,5 @@
-//! Restores a task's checkpoint before an attempt, and sends it to the manager while the attempt runs and when it fails.
+//! Restores a task's checkpoint before an attempt starts, and sends the checkpoint to the manager periodically and on
+//! failure.
 
 use std::fs::{self, File};
 use std::io;
@@ -10,175 +11,191 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use titan_collections::SortedSet;
-use titan_proto::command::{CHECKPOINT_ARCHIVE, Checkpoint};
-use titan_proto::files::{Content, JOURNAL_SUFFIXES};
+use titan_proto::command::{CHECKPOINT_ARCHIVE_PATH, CheckpointConfig};
+use titan_proto::files::{ContentSource, DATABASE_JOURNAL_SUFFIXES};
 use titan_proto::id::TaskId;
 
-use super::attempt::Attempt;
-use super::host::Host;
-use super::output::{Budget, Sink};
+use super::attempt::CommandAttempt;
+use super::host_context::HostContext;
+use super::output_sink::{OutputBudget, OutputSink};
 use crate::cache;
 use crate::executor::{AttemptEvent, AttemptReporter};
-use crate::files::archive::{self, Unpacker};
-use crate::files::place::{PlaceError, path};
-use crate::files::stamp::{Stamp, stamp};
+use crate::files::archive::{self, ArchiveUnpacker};
+use crate::files::materialize::{MaterializeError, as_path};
+use crate::files::stamp::{MetadataStamp, stamp_of};
 
-/// Maximum time for which a checkpoint must stay unchanged before it is saved while the task runs.
-const MAX_QUIET_TIME: Duration = Duration::from_secs(2);
-/// Number of consecutive failed attempts to find it unchanged after which the user is warned.
-const UNQUIET_WARNING: u32 = 100;
+/// Upper bound on the quiet period: the time for which a running task must leave its checkpoint unmodified before the
+/// checkpoint is saved.
+const MAX_QUIET_PERIOD: Duration = Duration::from_secs(2);
+/// The user is warned once this many consecutive saves have failed because the checkpoint kept changing.
+const FAILED_SAVES_BEFORE_WARNING: u32 = 100;
 
-/// The paths of a checkpoint, with their stamps.
-type State = Vec<(Vec<u8>, Stamp)>;
+/// The paths in a checkpoint, with the file metadata that reveals modifications.
+type CheckpointFingerprint = Vec<(Vec<u8>, MetadataStamp)>;
 
-/// Returns the checkpoint's path, and those of its journals in case it is a database.
-fn paths(checkpoint: &Checkpoint) -> Vec<Vec<u8>> {
-    [""].into_iter().chain(JOURNAL_SUFFIXES).map(|suffix| [&checkpoint.path, suffix.as_bytes()].concat()).collect()
+/// Returns the checkpoint's path, plus the paths that its journal files would have if it is a database.
+fn checkpoint_paths(checkpoint: &CheckpointConfig) -> Vec<Vec<u8>> {
+    [""].into_iter()
+        .chain(DATABASE_JOURNAL_SUFFIXES)
+        .map(|suffix| [&checkpoint.path, suffix.as_bytes()].concat())
+        .collect()
 }
 
-/// Replaces the checkpoint's paths by the archive that came with the inputs, if there is one.
-pub(super) fn restore(root: &Path, checkpoint: &Checkpoint) -> Result<(), PlaceError> {
-    let archive = root.join(path(CHECKPOINT_ARCHIVE));
-    let Ok(file) = File::open(&archive) else { return Ok(()) };
+/// Unpacks the checkpoint archive from the task's inputs, replacing any existing checkpoint files. Does nothing if
+/// there is no archive.
+pub(super) fn restore(root: &Path, checkpoint: &CheckpointConfig) -> Result<(), MaterializeError> {
+    let archive_path = root.join(as_path(CHECKPOINT_ARCHIVE_PATH));
+    let Ok(file) = File::open(&archive_path) else { return Ok(()) };
     let unpack = || {
-        let paths = paths(checkpoint);
-        for place in &paths {
-            cache::remove(&root.join(path(place)));
+        let paths = checkpoint_paths(checkpoint);
+        for relative_path in &paths {
+            cache::force_remove(&root.join(as_path(relative_path)));
         }
-        Unpacker::new(root).only(paths).read_all(file)?;
-        fs::remove_file(&archive)
+        ArchiveUnpacker::new(root).with_allowed_paths(paths).unpack_all(file)?;
+        fs::remove_file(&archive_path)
     };
-    unpack().map_err(PlaceError::at(&checkpoint.path))
+    unpack().map_err(MaterializeError::io_at(&checkpoint.path))
 }
 
 /// Saves the checkpoint of one attempt.
-struct Saver {
+struct CheckpointSaver {
     root: PathBuf,
-    checkpoint: Checkpoint,
+    checkpoint: CheckpointConfig,
     task: TaskId,
-    host: Arc<Host>,
-    budget: Arc<Budget>,
+    host: Arc<HostContext>,
+    budget: Arc<OutputBudget>,
     reporter: AttemptReporter,
-    /// What the manager has, and the number of the session in which it got that.
-    saved: (State, u64),
-    /// Number of bytes sent in all saves.
+    /// The checkpoint version that the manager has, and the generation of the manager that received it.
+    last_saved: (CheckpointFingerprint, u64),
+    /// Total size of all saves so far.
     sent_bytes: u64,
 }
 
-/// The thread that saves a checkpoint periodically.
-pub(super) struct Periodic {
-    stop: SyncSender<()>,
-    thread: JoinHandle<Saver>,
-    initial: State,
+/// Handle to the thread that periodically saves a checkpoint.
+pub(super) struct CheckpointThread {
+    stop_tx: SyncSender<()>,
+    thread: JoinHandle<CheckpointSaver>,
+    initial_fingerprint: CheckpointFingerprint,
 }
 
-/// The result of all saves of an attempt.
+/// Summary of an attempt's checkpoint saves.
 #[derive(Debug, Default, Clone, Copy)]
-pub(super) struct Saved {
+pub(super) struct CheckpointSummary {
     pub(super) sent_bytes: u64,
-    /// True if the checkpoint differs from the one that the attempt started with.
+    /// Whether the checkpoint differs from the version that the attempt started with.
     pub(super) has_changed: bool,
 }
 
-impl Periodic {
-    /// Starts the thread. This must happen before the task starts, so that the initial state is known.
-    pub(super) fn start(attempt: &Attempt, root: &Path, checkpoint: &Checkpoint) -> io::Result<Self> {
-        let initial = state(root, checkpoint);
-        let mut saver = Saver {
+impl CheckpointThread {
+    /// Spawns the thread. Must be called before the task starts, to record the checkpoint's initial state.
+    pub(super) fn start(attempt: &CommandAttempt, root: &Path, checkpoint: &CheckpointConfig) -> io::Result<Self> {
+        let initial_fingerprint = fingerprint(root, checkpoint);
+        let mut saver = CheckpointSaver {
             root: root.to_owned(),
             checkpoint: checkpoint.clone(),
             task: attempt.task,
             host: Arc::clone(&attempt.host),
             budget: Arc::clone(&attempt.sink.budget),
             reporter: attempt.reporter.clone(),
-            saved: (initial.clone(), attempt.host.session.load(Ordering::Relaxed)),
+            last_saved: (initial_fingerprint.clone(), attempt.host.manager_generation.load(Ordering::Relaxed)),
             sent_bytes: 0,
         };
-        let (stop, stopped) = mpsc::sync_channel::<()>(0);
+        let (stop_tx, stop_rx) = mpsc::sync_channel::<()>(0);
         let thread = thread::Builder::new().name("checkpoint".to_owned()).spawn(move || {
             let interval = Duration::from_millis(saver.checkpoint.interval_ms);
-            let quiet_time = MAX_QUIET_TIME.min(interval / 4);
-            let sleep = |time| stopped.recv_timeout(time) == Err(RecvTimeoutError::Timeout);
-            while sleep(interval - quiet_time) {
-                for tries in 1.. {
-                    let before = state(&saver.root, &saver.checkpoint);
-                    if !sleep(quiet_time) || saver.save(before, || stopped.try_recv() != Err(TryRecvError::Empty)) {
+            let quiet_period = MAX_QUIET_PERIOD.min(interval / 4);
+            let sleep = |duration| stop_rx.recv_timeout(duration) == Err(RecvTimeoutError::Timeout);
+            while sleep(interval - quiet_period) {
+                for save_attempt in 1.. {
+                    let fingerprint_before = fingerprint(&saver.root, &saver.checkpoint);
+                    if !sleep(quiet_period)
+                        || saver.save(fingerprint_before, || stop_rx.try_recv() != Err(TryRecvError::Empty))
+                    {
                         break;
                     }
-                    if tries == UNQUIET_WARNING {
+                    if save_attempt == FAILED_SAVES_BEFORE_WARNING {
                         saver.warn("it is being modified all the time");
                     }
                 }
             }
             saver
         })?;
-        Ok(Self { stop, thread, initial })
+        Ok(Self { stop_tx, thread, initial_fingerprint })
     }
 
-    /// Stops the thread. With `saves`, the final state is sent, however long that takes.
-    pub(super) fn finish(self, saves: bool) -> Saved {
-        drop(self.stop);
-        let Ok(mut saver) = self.thread.join() else { return Saved::default() };
-        let last = state(&saver.root, &saver.checkpoint);
-        let has_changed = last != self.initial;
-        if saves && last.is_empty() {
-            saver.warn(if saver.saved.0.is_empty() {
+    /// Stops the thread. If `save_final_state` is set, also sends the final checkpoint, without a timeout.
+    pub(super) fn finish(self, save_final_state: bool) -> CheckpointSummary {
+        drop(self.stop_tx);
+        let Ok(mut saver) = self.thread.join() else { return CheckpointSummary::default() };
+        let final_fingerprint = fingerprint(&saver.root, &saver.checkpoint);
+        let has_changed = final_fingerprint != self.initial_fingerprint;
+        if save_final_state && final_fingerprint.is_empty() {
+            saver.warn(if saver.last_saved.0.is_empty() {
                 "the task has not created it"
             } else {
                 "the task has deleted it, so the next attempt gets the previous version"
             });
-        } else if saves {
-            saver.save(last, || false);
+        } else if save_final_state {
+            saver.save(final_fingerprint, || false);
         }
-        Saved { sent_bytes: saver.sent_bytes, has_changed }
+        CheckpointSummary { sent_bytes: saver.sent_bytes, has_changed }
     }
 }
 
-impl Saver {
-    /// Sends the checkpoint unless the manager has it. Returns false if it did not stay in the `expected` state, and may be torn.
-    fn save(&mut self, expected: State, gives_up: impl Fn() -> bool) -> bool {
-        let session = self.host.session.load(Ordering::Relaxed);
-        if expected != state(&self.root, &self.checkpoint) {
+impl CheckpointSaver {
+    /// Sends the checkpoint, unless the manager already has this version.
+    ///
+    /// Returns false if the checkpoint differed from `expected` before or after it was read, since the copy could be
+    /// inconsistent.
+    fn save(&mut self, expected: CheckpointFingerprint, should_abort: impl Fn() -> bool) -> bool {
+        let manager_generation = self.host.manager_generation.load(Ordering::Relaxed);
+        if expected != fingerprint(&self.root, &self.checkpoint) {
             return false;
         }
-        // A new manager may lack what its predecessor had received.
-        if expected.is_empty() || (&expected, session) == (&self.saved.0, self.saved.1) {
+        // After a takeover, send the checkpoint again: the new manager may not have the copy that the previous manager
+        // received.
+        if expected.is_empty() || (&expected, manager_generation) == (&self.last_saved.0, self.last_saved.1) {
             return true;
         }
         let reporter = self.reporter.clone();
         let send = Box::new(move |bytes| reporter.report(AttemptEvent::CheckpointData(bytes), false));
-        let mut sink = Sink::new(Arc::clone(&self.budget), Arc::clone(&self.host.scratch), send);
-        let mut records = |channel, bytes: &[u8]| sink.take_waiting(channel, bytes, &gives_up);
-        let packed = expected
-            .iter()
-            .try_for_each(|(place, _)| archive::pack(&self.root, place, Content::Follows, None, &mut records));
-        let is_stable = expected == state(&self.root, &self.checkpoint);
-        let is_complete = is_stable && packed.is_ok() && sink.flush_waiting(&gives_up) && !sink.is_lost();
-        self.sent_bytes += sink.total().0;
-        self.reporter.report(AttemptEvent::CheckpointEnd(self.task, is_complete.then(|| sink.total())), false);
-        match packed {
-            Err(error) if is_stable && !gives_up() => self.warn(&error.to_string()),
-            _ if is_complete => self.saved = (expected, session),
+        let mut sink = OutputSink::new(Arc::clone(&self.budget), Arc::clone(&self.host.scratch), send);
+        let mut write_record = |channel, bytes: &[u8]| sink.write_record_blocking(channel, bytes, &should_abort);
+        let pack_result = expected.iter().try_for_each(|(relative_path, _)| {
+            archive::pack_entry(&self.root, relative_path, ContentSource::Inline, None, &mut write_record)
+        });
+        let is_stable = expected == fingerprint(&self.root, &self.checkpoint);
+        let is_complete =
+            is_stable && pack_result.is_ok() && sink.flush_blocking(&should_abort) && !sink.has_lost_data();
+        self.sent_bytes += sink.length_and_crc().0;
+        self.reporter.report(AttemptEvent::CheckpointEnd(self.task, is_complete.then(|| sink.length_and_crc())), false);
+        match pack_result {
+            Err(error) if is_stable && !should_abort() => self.warn(&error.to_string()),
+            _ if is_complete => self.last_saved = (expected, manager_generation),
             _ => {}
         }
         is_stable
     }
 
-    fn warn(&self, problem: &str) {
+    fn warn(&self, reason: &str) {
         self.host.warn(
             &self.reporter,
-            format!("cannot save checkpoint {}: {problem}", path(&self.checkpoint.path).display()),
+            format!("cannot save checkpoint {}: {reason}", as_path(&self.checkpoint.path).display()),
         );
     }
 }
 
-fn state(root: &Path, checkpoint: &Checkpoint) -> State {
-    let mut places = SortedSet::new();
-    for place in paths(checkpoint) {
-        // A directory that vanishes meanwhile makes the next state differ.
-        let _ = archive::list(root, &place, &mut places);
+fn fingerprint(root: &Path, checkpoint: &CheckpointConfig) -> CheckpointFingerprint {
+    let mut relative_paths = SortedSet::new();
+    for relative_path in checkpoint_paths(checkpoint) {
+        // Errors can be ignored: if a directory is deleted during the listing, the next fingerprint differs from this
+        // one.
+        let _ = archive::list_recursive(root, &relative_path, &mut relative_paths);
     }
-    let stamped =
-        |place: Vec<u8>| fs::symlink_metadata(root.join(path(&place))).ok().map(|metadata| (place, stamp(&metadata)));
-    places.into_iter().filter_map(stamped).collect()
+    let with_stamp = |relative_path: Vec<u8>| {
+        fs::symlink_metadata(root.join(as_path(&relative_path)))
+            .ok()
+            .map(|metadata| (relative_path, stamp_of(&metadata)))
+    };
+    relative_paths.into_iter().filter_map(with_stamp).collect()
 }

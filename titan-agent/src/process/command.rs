@@ -1,4 +1,4 @@
-//! Makes a program that can be spawned from an attempt's words, environment and folder.
+//! Builds a spawnable [`ProgramSpec`] from an attempt's arguments, environment and working directory.
 
 use std::ffi::{CStr, CString, OsStr};
 use std::fs::{self, File};
@@ -6,143 +6,154 @@ use std::io;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
-use titan_platform::spawn::{Goes, Program};
-use titan_proto::command::{Word, Workdir};
-use titan_proto::message::Outcome;
+use titan_platform::spawn::{ProgramSpec, Redirect};
+use titan_proto::command::{CommandArg, TaskWorkdir};
+use titan_proto::message::AttemptOutcome;
 
-use super::attempt::Attempt;
-use super::environment::Environment;
-use super::line;
-use super::search::Missing;
+use super::attempt::CommandAttempt;
+use super::environment::TaskEnvironment;
+use super::path_search::ProgramLookupError;
+use super::shell;
 
-/// Folders in which programs are looked for if there is no PATH.
-const USUAL_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
+/// The search path to use if `PATH` is unset.
+const DEFAULT_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 
-/// Builds a program of the attempt, ready to be spawned in that folder and in no cgroup. `by_shell`: sh runs it, as a script that
-/// doesn't name its interpreter.
-pub(super) fn build<'e>(
-    attempt: &Attempt,
-    words: &[Word],
-    environment: &'e Environment,
-    folder: Option<&Path>,
-    by_shell: bool,
-) -> Result<Program<'e>, Outcome> {
-    let word = |word: &Word| {
-        let filled = word.filled(|blank| attempt.fill(blank))?;
-        CString::new(filled).map_err(|_| Outcome::failed("a command argument contains a NUL byte"))
+/// Expands the argument templates and resolves the program to run. The returned spec has no cgroup.
+///
+/// If `run_with_sh` is set, the program is passed to `/bin/sh`, which is how scripts without a shebang line are run.
+pub(super) fn build_program<'e>(
+    attempt: &CommandAttempt,
+    arg_templates: &[CommandArg],
+    environment: &'e TaskEnvironment,
+    working_dir: Option<&Path>,
+    run_with_sh: bool,
+) -> Result<ProgramSpec<'e>, AttemptOutcome> {
+    let expand_arg = |template: &CommandArg| {
+        let expanded = template.expand(|placeholder| attempt.resolve_placeholder(placeholder))?;
+        CString::new(expanded).map_err(|_| AttemptOutcome::failed("a command argument contains a NUL byte"))
     };
-    let mut words: Vec<CString> = words.iter().map(word).collect::<Result<_, _>>()?;
-    let mut path = find(attempt, &mut words, environment, folder.unwrap_or(Path::new("")))?;
-    if by_shell {
+    let mut args: Vec<CString> = arg_templates.iter().map(expand_arg).collect::<Result<_, _>>()?;
+    let mut path = resolve_program(attempt, &mut args, environment, working_dir.unwrap_or(Path::new("")))?;
+    if run_with_sh {
         let shell = CString::from(c"/bin/sh");
-        words.splice(..1, [shell.clone(), std::mem::replace(&mut path, shell)]);
+        args.splice(..1, [shell.clone(), std::mem::replace(&mut path, shell)]);
     }
-    Ok(Program {
+    Ok(ProgramSpec {
         path,
-        words,
-        environment: environment.entries().map_err(|error| Outcome::failed(error.to_string()))?,
-        folder: folder.map(c_string),
-        stdin: stdin(attempt, folder)?,
-        writes: match attempt.job.spec.captures {
-            true => [Goes::Captured, Goes::Captured],
-            false => [Goes::Nowhere, Goes::Nowhere],
+        args,
+        environment: environment.entries().map_err(|error| AttemptOutcome::failed(error.to_string()))?,
+        working_dir: working_dir.map(to_c_string),
+        stdin: open_stdin(attempt, working_dir)?,
+        outputs: match attempt.job.spec.captures_output {
+            true => [Redirect::Pipe, Redirect::Pipe],
+            false => [Redirect::Null, Redirect::Null],
         },
-        open_files: attempt.host.open_files,
-        nice: attempt.job.spec.nice,
-        cgroup: None,
+        open_file_limit: attempt.host.open_file_limit,
+        nice_increment: attempt.job.spec.nice,
+        cgroup_procs: None,
     })
 }
 
-/// Converts a path, which comes from the system or from words without NUL.
-fn c_string(path: impl Into<PathBuf>) -> CString {
-    CString::new(path.into().into_os_string().into_vec()).expect("no path has a NUL byte")
+/// Converts a path to a C string. Paths come from the OS or from validated arguments, so they contain no NUL bytes.
+fn to_c_string(path: impl Into<PathBuf>) -> CString {
+    CString::new(path.into().into_os_string().into_vec()).expect("paths contain no NUL bytes")
 }
 
-fn stdin(attempt: &Attempt, folder: Option<&Path>) -> Result<Option<File>, Outcome> {
+fn open_stdin(attempt: &CommandAttempt, working_dir: Option<&Path>) -> Result<Option<File>, AttemptOutcome> {
     let Some(path) = &attempt.command.stdin else { return Ok(None) };
-    let path = folder.unwrap_or(Path::new("")).join(OsStr::from_bytes(path));
+    let path = working_dir.unwrap_or(Path::new("")).join(OsStr::from_bytes(path));
     let host = &attempt.host.name;
-    let problem =
-        |error| Outcome::failed_by_host(format!("cannot open stdin file {} on {host}: {error}", path.display()));
-    File::open(&path).map(Some).map_err(problem)
+    let to_outcome = |error| {
+        AttemptOutcome::host_unsuitable(format!("cannot open stdin file {} on {host}: {error}", path.display()))
+    };
+    File::open(&path).map(Some).map_err(to_outcome)
 }
 
-/// Returns the existing directory that the attempt runs in. `None`: the agent's own, or a scratch directory.
-pub(super) fn folder(attempt: &Attempt) -> Result<Option<PathBuf>, Outcome> {
+/// Returns the attempt's explicit working directory, after checking that it exists. Returns `None` if the attempt runs
+/// in the agent's working directory or in a scratch directory.
+pub(super) fn resolve_working_dir(attempt: &CommandAttempt) -> Result<Option<PathBuf>, AttemptOutcome> {
     let host = &attempt.host.name;
-    let own = attempt.command.folder.clone().map(Workdir::Folder);
-    match own.as_ref().unwrap_or(&attempt.job.spec.workdir) {
-        Workdir::Inherited | Workdir::Scratch => Ok(None),
-        Workdir::Folder(path) => {
-            let path = from_home(Path::new(OsStr::from_bytes(path)));
+    let task_override = attempt.command.workdir.clone().map(TaskWorkdir::Path);
+    match task_override.as_ref().unwrap_or(&attempt.job.spec.workdir) {
+        TaskWorkdir::Inherited | TaskWorkdir::Scratch => Ok(None),
+        TaskWorkdir::Path(path) => {
+            let path = expand_tilde(Path::new(OsStr::from_bytes(path)));
             match fs::metadata(&path) {
-                Ok(data) if data.is_dir() => Ok(Some(path)),
-                Err(error) if error.kind() != io::ErrorKind::NotFound => Err(Outcome::failed_by_host(format!(
+                Ok(metadata) if metadata.is_dir() => Ok(Some(path)),
+                Err(error) if error.kind() != io::ErrorKind::NotFound => Err(AttemptOutcome::host_unsuitable(format!(
                     "cannot change to directory {} on {host}: {error}",
                     path.display()
                 ))),
-                _ => Err(Outcome::failed_by_host(format!("directory {} does not exist on {host}", path.display()))),
+                _ => Err(AttemptOutcome::host_unsuitable(format!(
+                    "directory {} does not exist on {host}",
+                    path.display()
+                ))),
             }
         }
     }
 }
 
-/// Replaces a leading `~/` by the home of the user who runs the agent.
-fn from_home(path: &Path) -> PathBuf {
-    // The home is asked for only where it is needed: without HOME the system searches its list of users.
-    let in_home = path.strip_prefix("~").ok().and_then(|below| Some(std::env::home_dir()?.join(below)));
-    in_home.unwrap_or_else(|| path.to_owned())
+/// Replaces a leading `~/` with the home directory of the agent's user.
+fn expand_tilde(path: &Path) -> PathBuf {
+    // Look up the home directory lazily, because the lookup queries the user database if `HOME` is unset.
+    let expanded =
+        path.strip_prefix("~").ok().and_then(|relative_path| Some(std::env::home_dir()?.join(relative_path)));
+    expanded.unwrap_or_else(|| path.to_owned())
 }
 
-/// Returns true if a folder is made for the attempt alone.
-pub(super) fn has_scratch(attempt: &Attempt) -> bool {
-    attempt.command.folder.is_none() && attempt.job.spec.workdir == Workdir::Scratch
+/// Returns true if the attempt runs in its own temporary directory.
+pub(super) fn uses_scratch_dir(attempt: &CommandAttempt) -> bool {
+    attempt.command.workdir.is_none() && attempt.job.spec.workdir == TaskWorkdir::Scratch
 }
 
-/// Finds the program of the words, as the task itself would call it in its folder. If the words call a function that the user's bash
-/// has exported (`export -f`), they are changed to run bash: only that knows such functions, which travel in the environment.
-fn find(
-    attempt: &Attempt,
-    words: &mut Vec<CString>,
-    environment: &Environment,
-    folder: &Path,
-) -> Result<CString, Outcome> {
-    let path = environment.get("PATH").unwrap_or(OsStr::new(USUAL_PATH));
-    let find = |name: &CStr| {
+/// Resolves the program that `args` invokes, using the task's `PATH` and working directory.
+///
+/// If the command calls a function that was exported with `export -f`, rewrites `args` to run under bash. Such
+/// functions are passed in environment variables that only bash understands.
+fn resolve_program(
+    attempt: &CommandAttempt,
+    args: &mut Vec<CString>,
+    environment: &TaskEnvironment,
+    working_dir: &Path,
+) -> Result<CString, AttemptOutcome> {
+    let search_path = environment.get("PATH").unwrap_or(OsStr::new(DEFAULT_PATH));
+    let lookup = |name: &CStr| {
         let name = OsStr::from_bytes(name.to_bytes());
         match name.as_bytes().contains(&b'/') {
-            true if folder.join(name).exists() => Ok(c_string(name)),
-            true => Err(Missing::Nowhere),
-            false => attempt.job.found.find(name, path, folder).map(c_string),
+            true if working_dir.join(name).exists() => Ok(to_c_string(name)),
+            true => Err(ProgramLookupError::NotFound),
+            false => attempt.job.program_cache.lookup(name, search_path, working_dir).map(to_c_string),
         }
     };
-    let is_in_line = line::of(words.iter().map(CString::as_bytes)).is_some_and(|line| {
-        environment.functions().any(|function| line::commands(line).any(|command| command == function))
+    let calls_exported_function = shell::extract_script(args.iter().map(CString::as_bytes)).is_some_and(|script| {
+        environment
+            .exported_function_names()
+            .any(|function| shell::command_names(script).any(|command| command == function))
     });
-    if is_in_line && let Ok(bash) = find(c"bash") {
-        words[0] = c"bash".into();
+    if calls_exported_function && let Ok(bash) = lookup(c"bash") {
+        args[0] = c"bash".into();
         return Ok(bash);
     }
-    let Some(name) = words.first() else { return Err(Outcome::failed("the command is empty")) };
-    let missing = match find(name) {
+    let Some(name) = args.first() else { return Err(AttemptOutcome::failed("the command is empty")) };
+    let error = match lookup(name) {
         Ok(program) => return Ok(program),
-        Err(missing) => missing,
+        Err(error) => error,
     };
-    if environment.functions().any(|function| function == name.as_bytes())
-        && let Ok(bash) = find(c"bash")
+    if environment.exported_function_names().any(|function| function == name.as_bytes())
+        && let Ok(bash) = lookup(c"bash")
     {
-        // This script calls the function with its arguments, whatever bytes they consist of.
-        words.splice(..0, [c"bash", c"-c", c"\"$0\" \"$@\""].map(CString::from));
+        // Pass the function name and arguments as positional parameters, so that they need no quoting.
+        args.splice(..0, [c"bash", c"-c", c"\"$0\" \"$@\""].map(CString::from));
         return Ok(bash);
     }
-    Err(not_found(&name.to_string_lossy(), &missing, path, &attempt.host.name))
+    Err(lookup_failure(&name.to_string_lossy(), &error, search_path, &attempt.host.name))
 }
 
-fn not_found(name: &str, missing: &Missing, path: &OsStr, host: &str) -> Outcome {
-    Outcome::failed_by_host(match missing {
-        Missing::Nowhere if name.contains('/') => format!("{name}: command not found on {host}"),
-        Missing::Nowhere => format!("{name}: command not found on {host} (PATH={})", path.display()),
-        Missing::Forbidden(file) => {
+fn lookup_failure(name: &str, error: &ProgramLookupError, search_path: &OsStr, host: &str) -> AttemptOutcome {
+    AttemptOutcome::host_unsuitable(match error {
+        ProgramLookupError::NotFound if name.contains('/') => format!("{name}: command not found on {host}"),
+        ProgramLookupError::NotFound => format!("{name}: command not found on {host} (PATH={})", search_path.display()),
+        ProgramLookupError::NotExecutable(file) => {
             let file = file.display();
             format!("cannot start {name} on {host}: {file} is not executable: permission denied (chmod +x {file})")
         }

@@ -1,4 +1,7 @@
-//! Environment of a task: what the agent has or a setup has left, then the variables of the job, of the task, and titan's own.
+//! Builds a task's environment variables.
+//!
+//! The base is the agent's environment, or the environment that the job's setup script produced. The variables of the
+//! job, of the task and of Titan itself are applied on top, in that order.
 
 use std::borrow::Cow;
 use std::ffi::{CStr, CString, OsStr, OsString};
@@ -6,50 +9,58 @@ use std::os::unix::ffi::OsStrExt;
 use std::sync::{Arc, OnceLock};
 
 use titan_collections::SortedMap;
-use titan_proto::command::{SETUP_DIRECTORY, VENV_DIRECTORY};
+use titan_proto::command::{SETUP_DIR_ENV, VENV_DIR_ENV};
 
-use crate::variables;
+use crate::env_vars;
 
-/// Variables that no task inherits: those for the agent, and those of a task in which titan itself runs.
-const NOT_INHERITED: [&str; 12] = [
-    variables::LIFELINE,
+/// Variables that tasks never inherit. They either configure the agent, or describe an outer task if Titan itself runs
+/// inside a task.
+const NON_INHERITED_VARS: [&str; 12] = [
+    env_vars::LIFELINE_FD,
     crate::faults::VARIABLE,
-    variables::WATCHED,
-    variables::LEASE,
-    crate::descriptors::VARIABLE,
-    variables::SURROUNDINGS,
+    env_vars::SCRATCH_ID,
+    env_vars::LEASE_FD,
+    crate::fd_limit::ORIGINAL_LIMIT_VARIABLE,
+    env_vars::HOST_ENVIRONMENT,
     "TITAN_TASK_ID",
     "TITAN_ATTEMPT",
     "TITAN_SLOT",
-    SETUP_FILE,
-    SETUP_DIRECTORY,
-    VENV_DIRECTORY,
+    SETUP_FILE_ENV,
+    SETUP_DIR_ENV,
+    VENV_DIR_ENV,
 ];
 
-/// Variable that names the file in which a setup leaves its environment.
-pub(super) const SETUP_FILE: &str = "TITAN_SETUP_FILE";
+/// Environment variable with the path of the file to which a setup script writes its final environment.
+pub(super) const SETUP_FILE_ENV: &str = "TITAN_SETUP_FILE";
 
-/// Text before and after a function's name in the name of its variable, as bash exports it.
-const FUNCTION: [&str; 2] = ["BASH_FUNC_", "%%"];
+/// Prefix and suffix that bash adds to a function's name when it exports the function as a variable.
+const BASH_FUNCTION_AFFIXES: [&str; 2] = ["BASH_FUNC_", "%%"];
 
-/// Variables that tell the processes of a task, or of a setup, from all others.
-const MARKS: [&str; 5] = ["TITAN_BATCH_ID", "TITAN_JOB_ID", "TITAN_TASK_ID", "TITAN_ATTEMPT", SETUP_FILE];
+/// Variables whose combined values uniquely identify the processes of a task or setup script.
+const MARKER_VARS: [&str; 5] = ["TITAN_BATCH_ID", "TITAN_JOB_ID", "TITAN_TASK_ID", "TITAN_ATTEMPT", SETUP_FILE_ENV];
 
-/// Environment that tasks start from, as `NAME=value`, by name. It is made once, since it is the same for all of them.
+/// The environment that tasks inherit, as `NAME=value` entries keyed by name. It is built once and shared between
+/// tasks.
 #[derive(Debug, Default)]
-pub(super) struct Inherited(SortedMap<OsString, CString>);
+pub(super) struct BaseEnvironment(SortedMap<OsString, CString>);
 
-impl Inherited {
-    /// Returns the environment of the agent, which is this process.
-    pub(super) fn of_agent() -> Arc<Self> {
-        static VARIABLES: OnceLock<Arc<Inherited>> = OnceLock::new();
-        Arc::clone(VARIABLES.get_or_init(|| Arc::new(Self::new(std::env::vars_os()))))
+impl BaseEnvironment {
+    /// Returns the environment of the current process.
+    pub(super) fn from_agent() -> Arc<Self> {
+        static AGENT_ENVIRONMENT: OnceLock<Arc<BaseEnvironment>> = OnceLock::new();
+        Arc::clone(AGENT_ENVIRONMENT.get_or_init(|| Arc::new(Self::new(std::env::vars_os()))))
     }
 
-    /// Makes an environment of these variables, without those that no task inherits.
+    /// Creates a base environment from `variables`, omitting those in [`NON_INHERITED_VARS`].
     pub(super) fn new(variables: impl IntoIterator<Item = (OsString, OsString)>) -> Self {
-        let tasks = variables.into_iter().filter(|(name, _)| !NOT_INHERITED.iter().any(|hidden| name == hidden));
-        Self(tasks.filter_map(|(name, value)| entry(&name, &value).map(|entry| (name, entry))).collect())
+        let inheritable_vars = variables
+            .into_iter()
+            .filter(|(name, _)| !NON_INHERITED_VARS.iter().any(|excluded_name| name == excluded_name));
+        Self(
+            inheritable_vars
+                .filter_map(|(name, value)| format_entry(&name, &value).map(|entry| (name, entry)))
+                .collect(),
+        )
     }
 
     fn get(&self, name: &OsStr) -> Option<&OsStr> {
@@ -58,72 +69,71 @@ impl Inherited {
     }
 }
 
-/// Makes `NAME=value`. None: there is a NUL byte in it.
-fn entry(name: &OsStr, value: &OsStr) -> Option<CString> {
+/// Formats a `NAME=value` entry. Returns `None` if the name or value contains a NUL byte.
+fn format_entry(name: &OsStr, value: &OsStr) -> Option<CString> {
     CString::new([name.as_bytes(), b"=", value.as_bytes()].concat()).ok()
 }
 
-/// Returns a name as it stands in the names of variables.
-pub(super) fn in_capitals(name: &str) -> String {
+/// Converts a name for use in an environment variable's name. For example, `web-ui` becomes `WEB_UI`.
+pub(super) fn to_env_name(name: &str) -> String {
     name.chars().map(|c| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' }).collect()
 }
 
-/// A variable that no process can get.
+/// An environment variable cannot be passed to a process because it contains a NUL byte.
 #[derive(Debug, thiserror::Error)]
 #[error("environment variable {} contains a NUL byte", name.display())]
 pub(super) struct NulByteError {
     name: OsString,
 }
 
-/// Variables that a task sees.
+/// The environment variables of a task or setup script.
 #[derive(Debug, Default)]
-pub(super) struct Environment {
-    /// Environment that the task starts from.
-    inherited: Arc<Inherited>,
-    /// Variables that are set for the task and replace inherited ones.
-    set: SortedMap<OsString, OsString>,
+pub(super) struct TaskEnvironment {
+    base: Arc<BaseEnvironment>,
+    /// Variables that take precedence over `base`.
+    overrides: SortedMap<OsString, OsString>,
 }
 
-impl Environment {
-    pub(super) fn new(inherited: Arc<Inherited>) -> Self {
-        Self { inherited, set: SortedMap::new() }
+impl TaskEnvironment {
+    pub(super) fn new(base: Arc<BaseEnvironment>) -> Self {
+        Self { base, overrides: SortedMap::new() }
     }
 
     pub(super) fn set(&mut self, name: impl Into<OsString>, value: impl Into<OsString>) {
-        self.set.insert(name.into(), value.into());
+        self.overrides.insert(name.into(), value.into());
     }
 
     pub(super) fn get(&self, name: &str) -> Option<&OsStr> {
         let name = OsStr::new(name);
-        self.set.get(name).map(OsString::as_os_str).or_else(|| self.inherited.get(name))
+        self.overrides.get(name).map(OsString::as_os_str).or_else(|| self.base.get(name))
     }
 
-    /// Returns the names of the functions that a bash has exported.
-    pub(super) fn functions(&self) -> impl Iterator<Item = &[u8]> {
-        fn named<V>(variables: &SortedMap<OsString, V>) -> impl Iterator<Item = &[u8]> {
-            let [begin, end] = FUNCTION.map(str::as_bytes);
-            let names = variables.range(OsString::from(FUNCTION[0])..).map(|(name, _)| name.as_bytes());
-            names.map_while(move |name| name.strip_prefix(begin)).filter_map(move |name| name.strip_suffix(end))
+    /// Returns the names of the bash functions that were exported with `export -f`.
+    pub(super) fn exported_function_names(&self) -> impl Iterator<Item = &[u8]> {
+        fn function_names<V>(variables: &SortedMap<OsString, V>) -> impl Iterator<Item = &[u8]> {
+            let [prefix, suffix] = BASH_FUNCTION_AFFIXES.map(str::as_bytes);
+            let names = variables.range(OsString::from(BASH_FUNCTION_AFFIXES[0])..).map(|(name, _)| name.as_bytes());
+            names.map_while(move |name| name.strip_prefix(prefix)).filter_map(move |name| name.strip_suffix(suffix))
         }
-        named(&self.inherited.0).chain(named(&self.set))
+        function_names(&self.base.0).chain(function_names(&self.overrides))
     }
 
-    /// Returns the entries that tell the processes of this task or setup from all others. Each process has them in its
-    /// environment, unless it cleared that.
-    pub(super) fn marks(&self) -> Vec<Vec<u8>> {
-        let mark = |name: &&str| Some([name.as_bytes(), b"=", self.set.get(OsStr::new(name))?.as_bytes()].concat());
-        MARKS.iter().filter_map(mark).collect()
+    /// Returns the `NAME=value` entries that identify the processes of this task or setup script. Every descendant
+    /// process has them, unless it cleared its environment.
+    pub(super) fn process_markers(&self) -> Vec<Vec<u8>> {
+        let to_marker =
+            |name: &&str| Some([name.as_bytes(), b"=", self.overrides.get(OsStr::new(name))?.as_bytes()].concat());
+        MARKER_VARS.iter().filter_map(to_marker).collect()
     }
 
-    /// Returns the whole environment, as a process gets it.
+    /// Returns all variables as `NAME=value` entries, ready to pass to `exec`.
     pub(super) fn entries(&self) -> Result<Vec<Cow<'_, CStr>>, NulByteError> {
-        let inherited = self.inherited.0.iter().filter(|(name, _)| !self.set.contains_key(*name));
-        let inherited = inherited.map(|(_, entry)| Ok(Cow::Borrowed(entry.as_c_str())));
-        let set = self
-            .set
-            .iter()
-            .map(|(name, value)| entry(name, value).map(Cow::Owned).ok_or_else(|| NulByteError { name: name.clone() }));
-        inherited.chain(set).collect()
+        let base_entries = self.base.0.iter().filter(|(name, _)| !self.overrides.contains_key(*name));
+        let base_entries = base_entries.map(|(_, entry)| Ok(Cow::Borrowed(entry.as_c_str())));
+        let override_entries = self.overrides.iter().map(|(name, value)| {
+            format_entry(name, value).map(Cow::Owned).ok_or_else(|| NulByteError { name: name.clone() })
+        });
+        base_entries.chain(override_entries).collect()
     }
 }
 
@@ -131,14 +141,14 @@ impl Environment {
 mod tests {
     use super::*;
 
-    fn environment(variables: &[(&str, &str)]) -> Environment {
+    fn environment_with(variables: &[(&str, &str)]) -> TaskEnvironment {
         let variables = variables.iter().map(|(name, value)| (OsString::from(name), OsString::from(value)));
-        Environment::new(Arc::new(Inherited::new(variables)))
+        TaskEnvironment::new(Arc::new(BaseEnvironment::new(variables)))
     }
 
     #[test]
-    fn what_is_set_takes_the_place_of_what_was_there() {
-        let mut environment = environment(&[("HOME", "/root"), ("EMPTY", ""), ("PATH", "/bin")]);
+    fn overrides_replace_base_variables() {
+        let mut environment = environment_with(&[("HOME", "/root"), ("EMPTY", ""), ("PATH", "/bin")]);
         environment.set("PATH", "/opt=x");
         environment.set("NEW", "1");
         assert_eq!(environment.get("PATH"), Some(OsStr::new("/opt=x")));
@@ -150,23 +160,24 @@ mod tests {
     }
 
     #[test]
-    fn variables_for_the_agent_are_no_affair_of_tasks() {
-        let environment = environment(&[(NOT_INHERITED[0], "x"), ("TITAN_TASK_ID", "7"), ("TITAN_COLOUR", "y")]);
+    fn agent_internal_variables_are_not_inherited() {
+        let environment =
+            environment_with(&[(NON_INHERITED_VARS[0], "x"), ("TITAN_TASK_ID", "7"), ("TITAN_COLOUR", "y")]);
         assert_eq!(environment.entries().unwrap(), [c"TITAN_COLOUR=y"]);
     }
 
     #[test]
-    fn functions_of_bash_are_known_by_the_names_of_their_variables() {
+    fn finds_exported_bash_functions() {
         let mut environment =
-            environment(&[("BASH", "x"), ("BASH_FUNC_a%%", "() { :; }"), ("BASH_FUNC_", ""), ("C", "")]);
+            environment_with(&[("BASH", "x"), ("BASH_FUNC_a%%", "() { :; }"), ("BASH_FUNC_", ""), ("C", "")]);
         environment.set("BASH_FUNC_b%%", "() { :; }");
         environment.set("B", "");
-        assert_eq!(environment.functions().collect::<Vec<_>>(), [b"a", b"b"]);
+        assert_eq!(environment.exported_function_names().collect::<Vec<_>>(), [b"a", b"b"]);
     }
 
     #[test]
-    fn a_variable_that_no_environment_can_hold_is_said() {
-        let mut environment = environment(&[]);
+    fn nul_byte_in_value_is_rejected() {
+        let mut environment = environment_with(&[]);
         environment.set("X", "a\0b");
         assert_eq!(environment.entries().unwrap_err().to_string(), "environment variable X contains a NUL byte");
     }

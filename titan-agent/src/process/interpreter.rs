@@ -1,5 +1,7 @@
-//! Finds what a program needs before it can begin: a script needs the interpreter that its first line names, a binary its
-//! loader. Where that is missing, the system says "No such file" of the program itself.
+//! Diagnoses programs that fail to start because of their shebang interpreter or ELF loader.
+//!
+//! If the interpreter or loader is missing, `exec` fails with "No such file or directory", which misleadingly suggests
+//! that the program itself is missing.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -8,122 +10,126 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// Most bytes of a file's first line that are looked at, as the kernel does.
-const FIRST_LINE_BYTES: u64 = 256;
-/// Most parts (program headers) of a binary that are looked at.
-const MAX_PARTS: u64 = 128;
-/// Most bytes that are read of a loader's path.
-const MAX_LOADER_BYTES: u64 = 1 << 10;
-/// Type of the part that names the loader: `PT_INTERP`.
-const LOADER: u64 = 3;
+/// Maximum length of a shebang line. This matches the kernel's limit.
+const MAX_SHEBANG_BYTES: u64 = 256;
+/// Maximum number of ELF program headers to inspect.
+const MAX_PROGRAM_HEADERS: u64 = 128;
+/// Maximum number of bytes to read from the loader's path.
+const MAX_LOADER_PATH_BYTES: u64 = 1 << 10;
+/// Type of the ELF program header that contains the loader's path.
+const PT_INTERP: u64 = 3;
 
-/// Program that a file names to be run by.
+/// The interpreter that an executable file requires.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum RunBy {
-    /// The interpreter of a script, with everything that stands behind it in the first line.
-    Interpreter(Vec<u8>),
-    Loader(PathBuf),
+pub(super) enum ProgramInterpreter {
+    /// A script's shebang line without the `#!`: the interpreter's path and any arguments.
+    Shebang(Vec<u8>),
+    /// The dynamic loader of an ELF binary.
+    ElfLoader(PathBuf),
 }
 
-impl RunBy {
-    /// Reads what a file names to be run by, if it names anything.
-    pub(super) fn of(program: &Path) -> Option<Self> {
-        let first = first_bytes(program)?;
-        match first.strip_prefix(b"#!") {
-            Some(rest) => Some(Self::Interpreter(first_line(rest).trim_ascii_start().to_vec())),
-            None => loader(&File::open(program).ok()?).map(Self::Loader),
+impl ProgramInterpreter {
+    /// Reads the interpreter of `program`. Returns `None` if the file is unreadable or specifies no interpreter.
+    pub(super) fn read_from(program: &Path) -> Option<Self> {
+        let head = read_head(program)?;
+        match head.strip_prefix(b"#!") {
+            Some(rest) => Some(Self::Shebang(first_line(rest).trim_ascii_start().to_vec())),
+            None => read_elf_loader(&File::open(program).ok()?).map(Self::ElfLoader),
         }
     }
 
-    /// Returns why an existing program can't begin, if it can't. `name` is the program as it was called.
-    pub(super) fn problem(&self, name: &str) -> Option<Problem> {
+    /// Explains why this interpreter prevents the program from starting, or returns `None` if it looks usable. `name`
+    /// is the program's name as the user wrote it.
+    pub(super) fn diagnose(&self, name: &str) -> Option<ExecDiagnosis> {
         match self {
-            Self::Interpreter(line) if line.ends_with(b"\r") => {
+            Self::Shebang(line) if line.ends_with(b"\r") => {
                 let interpreter = String::from_utf8_lossy(line.trim_ascii_end());
-                // Not sed: its option -i differs between Linux and macOS, and the user may fix the file on either.
-                let remedy = format!("perl -pi -e 's/\\r$//' {}", for_paste(name));
-                let why = format!(
+                // Suggest perl because `sed -i` differs between Linux and macOS, and the user may fix the file on
+                // either.
+                let hint = format!("perl -pi -e 's/\\r$//' {}", shell_quote(name));
+                let message = format!(
                     "the shebang line ends in CRLF, so the interpreter is read as '{interpreter}\\r'; fix it \
-                     with: {remedy}"
+                     with: {hint}"
                 );
-                Some(Problem { why, is_its_own: true })
+                Some(ExecDiagnosis { message, is_program_fault: true })
             }
-            Self::Interpreter(line) => {
-                let end = line.iter().position(|byte| b" \t".contains(byte)).unwrap_or(line.len());
-                let remedy = "install it, or change the shebang line";
-                missing("interpreter", Path::new(OsStr::from_bytes(&line[..end])), remedy)
+            Self::Shebang(line) => {
+                let path_end = line.iter().position(|byte| b" \t".contains(byte)).unwrap_or(line.len());
+                let hint = "install it, or change the shebang line";
+                diagnose_missing_file("interpreter", Path::new(OsStr::from_bytes(&line[..path_end])), hint)
             }
-            Self::Loader(loader) => {
-                let remedy =
+            Self::ElfLoader(loader) => {
+                let hint =
                     "the program was built for a different system or C library; rebuild it, or link it statically";
-                missing("loader", loader, remedy)
+                diagnose_missing_file("loader", loader, hint)
             }
         }
     }
 }
 
-/// Reason why a program can't begin.
+/// An explanation of why a program cannot be executed.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Problem {
-    /// The reason, with the remedy.
-    pub(super) why: String,
-    /// True if it is the program's fault, and not the host's.
-    pub(super) is_its_own: bool,
+pub(super) struct ExecDiagnosis {
+    /// The cause, followed by a hint on how to fix it.
+    pub(super) message: String,
+    /// Whether the program is at fault, rather than the host.
+    pub(super) is_program_fault: bool,
 }
 
-fn missing(what: &str, file: &Path, remedy: &str) -> Option<Problem> {
-    let why = || format!("{what} {} does not exist: {remedy}", file.display());
-    (!file.exists()).then(|| Problem { why: why(), is_its_own: false })
+fn diagnose_missing_file(file_kind: &str, file: &Path, hint: &str) -> Option<ExecDiagnosis> {
+    let format_message = || format!("{file_kind} {} does not exist: {hint}", file.display());
+    (!file.exists()).then(|| ExecDiagnosis { message: format_message(), is_program_fault: false })
 }
 
-/// Quotes a name for a shell.
-fn for_paste(name: &str) -> String {
+/// Quotes a file name, if necessary, so that it can be pasted into a shell.
+fn shell_quote(name: &str) -> String {
     let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_./-+,:@%".contains(&byte));
     if is_plain { name.to_owned() } else { format!("'{}'", name.replace('\'', "'\\''")) }
 }
 
-/// Returns true if a file is text as far as its first line. Shells ask the same before they take a file for a script: a
-/// program for another kind of machine isn't one.
+/// Returns true if the file's first line looks like text. Shells make the same check before they run a file as a
+/// script, to rule out binaries for other architectures.
 pub(super) fn may_be_script(program: &Path) -> bool {
-    first_bytes(program).is_some_and(|first| !first_line(&first).contains(&0) && !first.starts_with(b"\x7fELF"))
+    read_head(program).is_some_and(|head| !first_line(&head).contains(&0) && !head.starts_with(b"\x7fELF"))
 }
 
-fn first_bytes(program: &Path) -> Option<Vec<u8>> {
-    let mut first = Vec::new();
-    File::open(program).and_then(|file| file.take(FIRST_LINE_BYTES).read_to_end(&mut first)).ok()?;
-    Some(first)
+fn read_head(program: &Path) -> Option<Vec<u8>> {
+    let mut head = Vec::new();
+    File::open(program).and_then(|file| file.take(MAX_SHEBANG_BYTES).read_to_end(&mut head)).ok()?;
+    Some(head)
 }
 
 fn first_line(bytes: &[u8]) -> &[u8] {
     bytes.split(|byte| *byte == b'\n').next().unwrap_or_default()
 }
 
-/// Finds the loader that an ELF file (elf(5)) names, for either word size. Hosts are little-endian.
-fn loader(file: &File) -> Option<PathBuf> {
-    let number = |at: u64, bytes: usize| {
-        let mut number = [0; 8];
-        file.read_exact_at(&mut number[..bytes], at).ok().map(|()| u64::from_le_bytes(number))
+/// Reads the loader's path from a 32-bit or 64-bit ELF file. Assumes little-endian, which all supported hosts are.
+fn read_elf_loader(file: &File) -> Option<PathBuf> {
+    let read_uint = |offset: u64, size_bytes: usize| {
+        let mut buffer = [0; 8];
+        file.read_exact_at(&mut buffer[..size_bytes], offset).ok().map(|()| u64::from_le_bytes(buffer))
     };
     let mut magic = [0; 5];
     file.read_exact_at(&mut magic, 0).ok()?;
-    let is_wide = match &magic {
+    let is_64_bit = match &magic {
         b"\x7fELF\x02" => true,
         b"\x7fELF\x01" => false,
         _ => return None,
     };
-    // The first three are places in the file's header: of the table of parts, of an entry's length, of the number of entries. The next two
-    // are places in an entry: of the part's offset and of its length. The last is the size of a word.
-    let (table, entry_bytes, entries, place, length, word) =
-        if is_wide { (32, 54, 56, 8, 32, 8) } else { (28, 42, 44, 4, 16, 4) };
-    let table = number(table, word)?;
-    let entry_bytes = number(entry_bytes, 2)?;
-    let entries = number(entries, 2)?;
-    let mut parts = (0..entries.min(MAX_PARTS)).map(|part| table.saturating_add(part * entry_bytes));
-    let part = parts.find(|part| number(*part, 4) == Some(LOADER))?;
-    let place = number(part.checked_add(place)?, word)?;
-    let length = number(part.checked_add(length)?, word)?;
-    let mut path = vec![0; length.min(MAX_LOADER_BYTES) as usize];
-    file.read_exact_at(&mut path, place).ok()?;
+    // Byte offsets of the fields that `elf(5)` describes: `e_*` within the file header, and `p_*` within a program
+    // header.
+    let (e_phoff, e_phentsize, e_phnum, p_offset, p_filesz, word_bytes) =
+        if is_64_bit { (32, 54, 56, 8, 32, 8) } else { (28, 42, 44, 4, 16, 4) };
+    let table_offset = read_uint(e_phoff, word_bytes)?;
+    let header_bytes = read_uint(e_phentsize, 2)?;
+    let header_count = read_uint(e_phnum, 2)?;
+    let mut header_offsets =
+        (0..header_count.min(MAX_PROGRAM_HEADERS)).map(|index| table_offset.saturating_add(index * header_bytes));
+    let interp_header_offset = header_offsets.find(|offset| read_uint(*offset, 4) == Some(PT_INTERP))?;
+    let path_offset = read_uint(interp_header_offset.checked_add(p_offset)?, word_bytes)?;
+    let path_bytes = read_uint(interp_header_offset.checked_add(p_filesz)?, word_bytes)?;
+    let mut path = vec![0; path_bytes.min(MAX_LOADER_PATH_BYTES) as usize];
+    file.read_exact_at(&mut path, path_offset).ok()?;
     let path = path.split(|byte| *byte == 0).next().unwrap_or_default();
     Some(PathBuf::from(OsStr::from_bytes(path)))
 }
@@ -132,71 +138,79 @@ fn loader(file: &File) -> Option<PathBuf> {
 mod tests {
     use super::*;
 
-    fn problem(content: &[u8]) -> Option<String> {
+    const ELF_64_BIT: bool = true;
+
+    fn diagnose_file(content: &[u8]) -> Option<String> {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), content).unwrap();
-        RunBy::of(file.path()).and_then(|by| by.problem("./run it.sh")).map(|problem| problem.why)
+        ProgramInterpreter::read_from(file.path())
+            .and_then(|interpreter| interpreter.diagnose("./run it.sh"))
+            .map(|diagnosis| diagnosis.message)
     }
 
     #[test]
-    fn a_first_line_that_ends_in_cr_lf_is_named_with_the_remedy() {
+    fn crlf_shebang_is_reported_with_hint() {
         for (line, interpreter) in
             [("#!/bin/sh\r\n", "/bin/sh"), ("#! /usr/bin/env python3\r\n", "/usr/bin/env python3")]
         {
-            let problem = problem(line.as_bytes()).unwrap();
-            assert!(problem.contains(&format!("'{interpreter}\\r'")), "{problem}");
-            assert!(problem.ends_with("perl -pi -e 's/\\r$//' './run it.sh'"), "{problem}");
+            let message = diagnose_file(line.as_bytes()).unwrap();
+            assert!(message.contains(&format!("'{interpreter}\\r'")), "{message}");
+            assert!(message.ends_with("perl -pi -e 's/\\r$//' './run it.sh'"), "{message}");
         }
     }
 
     #[test]
-    fn an_interpreter_that_is_not_there_is_named() {
-        let said = problem(b"#!/opt/none/perl -w\nprint 1;\n").unwrap();
-        assert!(said.starts_with("interpreter /opt/none/perl does not exist"), "{said}");
-        assert_eq!(problem(b"#! /bin/sh -e\n"), None);
-        assert_eq!(problem(b"echo no first line of that kind\r\n"), None);
-        assert_eq!(problem(b""), None);
+    fn missing_interpreter_is_reported() {
+        let message = diagnose_file(b"#!/opt/none/perl -w\nprint 1;\n").unwrap();
+        assert!(message.starts_with("interpreter /opt/none/perl does not exist"), "{message}");
+        assert_eq!(diagnose_file(b"#! /bin/sh -e\n"), None);
+        assert_eq!(diagnose_file(b"echo no first line of that kind\r\n"), None);
+        assert_eq!(diagnose_file(b""), None);
     }
 
-    /// Makes the head of a program with one part, which names that loader.
-    fn program(is_wide: bool, loader: &[u8]) -> Vec<u8> {
-        let (table, word) = if is_wide { (64, 8) } else { (52, 4) };
+    /// Builds a minimal ELF file whose only program header specifies `loader`.
+    fn elf_file(is_64_bit: bool, loader: &[u8]) -> Vec<u8> {
+        let (table_offset, word_bytes) = if is_64_bit { (64, 8) } else { (52, 4) };
         let mut bytes = vec![0; 256];
-        let mut put = |at: usize, length: usize, number: u64| {
-            bytes[at..at + length].copy_from_slice(&number.to_le_bytes()[..length]);
+        let mut write_uint = |offset: usize, length: usize, value: u64| {
+            bytes[offset..offset + length].copy_from_slice(&value.to_le_bytes()[..length]);
         };
-        put(0, 5, u64::from_le_bytes([0x7f, b'E', b'L', b'F', if is_wide { 2 } else { 1 }, 0, 0, 0]));
-        let [at_table, entry_bytes, entries, place, length] =
-            if is_wide { [32, 54, 56, 8, 32] } else { [28, 42, 44, 4, 16] };
-        put(at_table, word, table);
-        put(entry_bytes, 2, if is_wide { 56 } else { 32 });
-        put(entries, 2, 1);
-        put(table as usize, 4, LOADER);
-        put(table as usize + place, word, 256);
-        put(table as usize + length, word, loader.len() as u64 + 1);
+        write_uint(0, 5, u64::from_le_bytes([0x7f, b'E', b'L', b'F', if is_64_bit { 2 } else { 1 }, 0, 0, 0]));
+        let [e_phoff, e_phentsize, e_phnum, p_offset, p_filesz] =
+            if is_64_bit { [32, 54, 56, 8, 32] } else { [28, 42, 44, 4, 16] };
+        write_uint(e_phoff, word_bytes, table_offset);
+        write_uint(e_phentsize, 2, if is_64_bit { 56 } else { 32 });
+        write_uint(e_phnum, 2, 1);
+        write_uint(table_offset as usize, 4, PT_INTERP);
+        write_uint(table_offset as usize + p_offset, word_bytes, 256);
+        write_uint(table_offset as usize + p_filesz, word_bytes, loader.len() as u64 + 1);
         [&bytes[..], loader, b"\0"].concat()
     }
 
     #[test]
-    fn a_loader_that_is_not_there_is_named() {
-        for is_wide in [true, false] {
-            let said = problem(&program(is_wide, b"/lib/ld-musl-none.so.1")).unwrap();
-            assert!(said.starts_with("loader /lib/ld-musl-none.so.1 does not exist"), "{said}");
+    fn missing_elf_loader_is_reported() {
+        for is_64_bit in [true, false] {
+            let message = diagnose_file(&elf_file(is_64_bit, b"/lib/ld-musl-none.so.1")).unwrap();
+            assert!(message.starts_with("loader /lib/ld-musl-none.so.1 does not exist"), "{message}");
         }
-        assert_eq!(problem(&program(true, b"/bin/sh")), None);
-        assert_eq!(RunBy::of(Path::new("/proc/self/exe")).and_then(|by| by.problem("titan")), None);
+        assert_eq!(diagnose_file(&elf_file(ELF_64_BIT, b"/bin/sh")), None);
+        assert_eq!(
+            ProgramInterpreter::read_from(Path::new("/proc/self/exe"))
+                .and_then(|interpreter| interpreter.diagnose("titan")),
+            None
+        );
     }
 
     #[test]
-    fn a_damaged_head_names_nothing() {
-        let whole = program(true, b"/lib/none");
-        for length in 0..whole.len() {
-            let _ = problem(&whole[..length]);
+    fn truncated_or_corrupt_elf_does_not_panic() {
+        let valid_elf = elf_file(ELF_64_BIT, b"/lib/none");
+        for length in 0..valid_elf.len() {
+            let _ = diagnose_file(&valid_elf[..length]);
         }
-        for at in 4..120 {
-            let mut bytes = whole.clone();
-            bytes[at] = 0xff;
-            let _ = problem(&bytes);
+        for offset in 4..120 {
+            let mut bytes = valid_elf.clone();
+            bytes[offset] = 0xff;
+            let _ = diagnose_file(&bytes);
         }
     }
 }

@@ -1,41 +1,46 @@
-//! Runs commands. Each task is a tree of processes with a group of its own. Its output is sent while it runs, and it ends as a whole.
+//! Runs command tasks as child processes.
+//!
+//! Each task is a process tree in its own process group. The task's output is streamed to the manager while it runs,
+//! and all of its processes are terminated together.
 //!
 //! # Layout
-//! A file uses only those listed before it.
-//! - [`stop`]: tells an attempt's thread to stop; [`tree`]: finds all processes of a task and stops them.
-//! - [`mod@line`]: finds the commands in a line of sh; [`search`]: finds a program; [`interpreter`]: finds what it needs to start.
-//! - [`environment`]: the variables of a task or a setup; [`service`]: the addresses of replicas.
-//! - [`exhaustion`]: detects the OOM killer; [`limits`]: an attempt's cores, counted resources and cgroup.
-//! - [`overflow`]: output that waits on disk; [`output`]: passes a task's output on as records.
-//! - [`host`]: the state that all commands share; [`attempt`]: the state of one.
-//! - [`command`]: builds the program of an attempt; [`start`]: spawns it, or explains why that failed; [`chunk`]: writes its stdin.
-//! - [`setup`]: runs a job's setup before its first task; [`checks`]: the readiness and liveness checks of a replica.
-//! - [`checkpoint`]: restores and saves a checkpoint; [`directory`]: the task directory; [`outputs`]: sends a task's files.
-//! - [`ending`]: the outcome of an attempt; [`run`]: runs it from its spawn to its exit.
-//! - this file: the jobs, and the threads that run their attempts.
+//! Each module depends only on the modules listed before it.
+//! - [`stop`]: signals an attempt's thread to stop; [`tree`]: terminates all processes of a task.
+//! - [`shell`]: extracts command names from a shell command line; [`path_search`]: looks up a program in `PATH`;
+//!   [`interpreter`]: diagnoses a missing interpreter or loader.
+//! - [`environment`]: environment variables of tasks and setup scripts; [`service`]: service replicas and endpoints.
+//! - [`oom`]: detects OOM kills; [`resources`]: allocates cores, GPUs, custom resources and cgroups.
+//! - [`spill`]: buffers output on disk; [`output_sink`]: forwards output to the manager, with backpressure.
+//! - [`host_context`]: state shared by all attempts; [`attempt`]: state of a single attempt.
+//! - [`command`]: builds the program to run; [`spawn`]: spawns it; [`stdin_chunk`]: feeds its stdin.
+//! - [`setup`]: runs a job's setup script; [`health_check`]: readiness and liveness checks for replicas.
+//! - [`checkpoint`]: restores and saves checkpoints; [`task_dir`]: prepares and cleans up the task directory;
+//!   [`output_files`]: sends a task's output files.
+//! - [`outcome`]: determines an attempt's outcome; [`run`]: supervises an attempt from spawn to exit.
+//! - This module: [`CommandExecutor`], which holds the jobs and the threads that run their attempts.
 
 mod attempt;
 mod checkpoint;
-mod checks;
-mod chunk;
 mod command;
-mod directory;
-mod ending;
 mod environment;
-mod exhaustion;
-mod host;
+mod health_check;
+mod host_context;
 mod interpreter;
-mod limits;
-mod line;
-mod output;
-mod outputs;
-mod overflow;
+mod oom;
+mod outcome;
+mod output_files;
+mod output_sink;
+mod path_search;
+mod resources;
 mod run;
-mod search;
 mod service;
 mod setup;
-mod start;
+mod shell;
+mod spawn;
+mod spill;
+mod stdin_chunk;
 mod stop;
+mod task_dir;
 mod tree;
 
 use std::sync::{Arc, Mutex};
@@ -43,167 +48,194 @@ use std::sync::{Arc, Mutex};
 use titan_collections::SortedMap;
 use titan_proto::command::{CommandJob, CommandTask};
 use titan_proto::id::{AttemptId, JobId};
-use titan_proto::message::{MAX_SLOTS, Outcome};
+use titan_proto::message::{AttemptOutcome, MAX_SLOTS};
 
-use crate::core::Computed;
-use crate::crew::{Crew, Turn};
-use crate::executor::{AttemptEvent, AttemptReporter, Listener, UNKNOWN_JOB};
-use crate::files::Staged;
-use crate::files::kept::AttemptKey;
-use crate::{panics, room};
-use attempt::{Attempt, LoadedJob};
-pub(crate) use host::{FILES_EACH, Host};
-pub(crate) use output::Budget;
-use output::Sink;
-use search::Found;
-use stop::{Order, Stop};
+use crate::core::AttemptCompletion;
+use crate::executor::{AttemptEvent, AttemptListener, AttemptReporter, UNKNOWN_JOB};
+use crate::files::StagedInputs;
+use crate::files::retained::AttemptKey;
+use crate::slot_pool::{SlotContext, SlotPool};
+use crate::{capacity, panics};
+use attempt::{CommandAttempt, LoadedCommandJob};
+pub(crate) use host_context::{FDS_PER_ATTEMPT, HostContext};
+pub(crate) use output_sink::OutputBudget;
+use output_sink::OutputSink;
+use path_search::ProgramCache;
+use stop::{ReplicaStopReason, StopHandle};
 
-/// Stack of an attempt's thread, in bytes. The thread reads two pipes, 64 KiB at a time.
+/// Stack size of an attempt's thread. The thread reads the task's pipes into a 64 KiB stack buffer.
 const STACK_BYTES: usize = 256 << 10;
 
-/// Size from which on output is passed on at once, in bytes.
-const URGENT_BYTES: usize = 4 << 10;
+/// Output chunks of at least this size are reported immediately instead of being batched with later events.
+const MIN_UNBATCHED_BYTES: usize = 4 << 10;
 
-/// Commands that run.
-pub(crate) struct Processes {
-    host: Arc<Host>,
-    jobs: SortedMap<JobId, Arc<LoadedJob>>,
-    /// Attempts that run or wait for a slot.
-    started: SortedMap<AttemptId, Arc<Stop>>,
-    pub(crate) crew: Crew,
-    /// Threads for services, which take no slot.
-    pub(crate) services: Crew,
-    listener: Arc<dyn Listener>,
-    budget: Arc<Budget>,
+/// Runs the attempts of command jobs on thread pools.
+pub(crate) struct CommandExecutor {
+    host: Arc<HostContext>,
+    jobs: SortedMap<JobId, Arc<LoadedCommandJob>>,
+    /// Stop handles of the attempts that are running or waiting for a slot.
+    stop_handles: SortedMap<AttemptId, Arc<StopHandle>>,
+    pub(crate) task_pool: SlotPool,
+    /// Threads for service replicas, which do not occupy task slots.
+    pub(crate) service_pool: SlotPool,
+    listener: Arc<dyn AttemptListener>,
+    output_budget: Arc<OutputBudget>,
 }
 
-impl Processes {
-    pub(crate) fn new(host: Arc<Host>, slots: u32, budget: Arc<Budget>, listener: Arc<dyn Listener>) -> Self {
-        let crew = Crew::new(slots, |_| "task".to_owned(), STACK_BYTES);
-        let services = Crew::new(MAX_SLOTS, |_| "service".to_owned(), STACK_BYTES);
-        Self { host, jobs: SortedMap::new(), started: SortedMap::new(), crew, services, listener, budget }
+impl CommandExecutor {
+    pub(crate) fn new(
+        host: Arc<HostContext>,
+        slots: u32,
+        output_budget: Arc<OutputBudget>,
+        listener: Arc<dyn AttemptListener>,
+    ) -> Self {
+        let task_pool = SlotPool::new(slots, |_| "task".to_owned(), STACK_BYTES);
+        let service_pool = SlotPool::new(MAX_SLOTS, |_| "service".to_owned(), STACK_BYTES);
+        Self {
+            host,
+            jobs: SortedMap::new(),
+            stop_handles: SortedMap::new(),
+            task_pool,
+            service_pool,
+            listener,
+            output_budget,
+        }
     }
 
-    pub(crate) fn prepare(&mut self, job: JobId, spec: CommandJob) {
-        self.jobs.insert(job, Arc::new(LoadedJob { spec, environment: Mutex::default(), found: Found::default() }));
+    pub(crate) fn register_job(&mut self, job: JobId, spec: CommandJob) {
+        self.jobs.insert(
+            job,
+            Arc::new(LoadedCommandJob { spec, setup_result: Mutex::default(), program_cache: ProgramCache::default() }),
+        );
     }
 
-    /// Returns true if there are jobs of commands, and so may be attempts.
+    /// Returns true if any command job has been registered.
     pub(crate) fn has_jobs(&self) -> bool {
         !self.jobs.is_empty()
     }
 
-    /// Starts an attempt. If it `waits`, it begins in the next free slot, and the listener hears when it does. The listener also hears of
-    /// its output and its end, unless the attempt is withdrawn or can't begin, which is an error.
+    /// Queues an attempt to run in the next free slot.
+    ///
+    /// The listener receives the attempt's output and outcome, unless the attempt is withdrawn or this method returns
+    /// an error. If `report_start` is set, the listener is also notified when the attempt gets a slot.
     pub(crate) fn start(
         &mut self,
         key: AttemptKey,
-        tried: u32,
+        attempt_number: u32,
         command: CommandTask,
-        staged: Staged,
-        waits: bool,
-    ) -> Result<(), Outcome> {
+        inputs: StagedInputs,
+        report_start: bool,
+    ) -> Result<(), AttemptOutcome> {
         let AttemptKey { task, attempt: id } = key;
-        let job = self.jobs.get(&task.job).cloned().ok_or_else(|| Outcome::failed(UNKNOWN_JOB))?;
-        let crew = if job.spec.service.is_some() { &self.services } else { &self.crew };
-        let reporter = AttemptReporter { attempt: id, listener: Arc::clone(&self.listener), backlog: crew.backlog() };
-        let writes = reporter.clone();
-        let chunk = move |bytes: Vec<u8>| {
-            let is_little = bytes.len() < URGENT_BYTES;
-            writes.report(AttemptEvent::Wrote(bytes), is_little);
+        let job = self.jobs.get(&task.job).cloned().ok_or_else(|| AttemptOutcome::failed(UNKNOWN_JOB))?;
+        let pool = if job.spec.service.is_some() { &self.service_pool } else { &self.task_pool };
+        let reporter = AttemptReporter { attempt: id, listener: Arc::clone(&self.listener), backlog: pool.backlog() };
+        let output_reporter = reporter.clone();
+        let send_output = move |bytes: Vec<u8>| {
+            let can_batch = bytes.len() < MIN_UNBATCHED_BYTES;
+            output_reporter.report(AttemptEvent::Output(bytes), can_batch);
         };
-        let stop = Arc::new(Stop::default());
-        self.started.insert(id, Arc::clone(&stop));
-        let attempt = Box::new(Attempt {
+        let stop_handle = Arc::new(StopHandle::default());
+        self.stop_handles.insert(id, Arc::clone(&stop_handle));
+        let attempt = Box::new(CommandAttempt {
             id,
             task,
-            tried,
+            attempt_number,
             slot: 0,
             job,
             command,
-            staged,
+            inputs,
             host: Arc::clone(&self.host),
-            sink: Sink::new(Arc::clone(&self.budget), Arc::clone(&self.host.scratch), Box::new(chunk)),
+            sink: OutputSink::new(
+                Arc::clone(&self.output_budget),
+                Arc::clone(&self.host.scratch),
+                Box::new(send_output),
+            ),
             replica: None,
             reporter,
-            stop,
+            stop_handle,
         });
-        crew.give(id, move |turn| {
-            if waits {
-                attempt.reporter.report(AttemptEvent::Begun, true);
+        pool.submit(id, move |slot_context| {
+            if report_start {
+                attempt.reporter.report(AttemptEvent::Started, true);
             }
-            attempt.take_turn(turn);
+            attempt.run_in_slot(slot_context);
         });
         Ok(())
     }
 
     pub(crate) fn stop(&self, attempt: AttemptId) {
-        if let Some(stop) = self.started.get(&attempt) {
-            stop.stop();
+        if let Some(stop_handle) = self.stop_handles.get(&attempt) {
+            stop_handle.cancel();
         }
     }
 
     /// Stops a replica of a service gracefully.
     pub(crate) fn retire(&self, attempt: AttemptId) {
-        if let Some(stop) = self.started.get(&attempt) {
-            stop.order(Order::Retire);
+        if let Some(stop_handle) = self.stop_handles.get(&attempt) {
+            stop_handle.stop_replica(ReplicaStopReason::Retired);
         }
     }
 
-    /// Withdraws an attempt. True: it hadn't begun and never will, and nothing is heard of it.
+    /// Removes an attempt that is still waiting for a slot. Returns true on success, in which case the attempt never
+    /// runs and produces no events.
     pub(crate) fn withdraw(&mut self, attempt: AttemptId) -> bool {
-        let is_withdrawn = self.crew.withdraw(attempt) || self.services.withdraw(attempt);
+        let is_withdrawn = self.task_pool.withdraw(attempt) || self.service_pool.withdraw(attempt);
         if is_withdrawn {
-            self.ended(attempt);
+            self.on_finished(attempt);
         }
         is_withdrawn
     }
 
-    /// Does what is due now and then.
-    pub(crate) fn look_around(&self) {
-        self.crew.replace_ended();
-        self.services.replace_ended();
-        if !self.started.is_empty() {
-            self.host.shares.exhaustion.was_just_now();
+    /// Replaces exited threads and refreshes the OOM kill counter. Must be called periodically.
+    pub(crate) fn run_maintenance(&self) {
+        self.task_pool.replenish_threads();
+        self.service_pool.replenish_threads();
+        if !self.stop_handles.is_empty() {
+            self.host.resources.oom_detector.poll_recent_kill();
         }
     }
 
-    /// Returns true if that attempt is a command's and was started.
-    pub(crate) fn has(&self, attempt: AttemptId) -> bool {
-        self.started.contains_key(&attempt)
+    /// Returns true if the attempt is queued or running in this executor.
+    pub(crate) fn contains(&self, attempt: AttemptId) -> bool {
+        self.stop_handles.contains_key(&attempt)
     }
 
-    pub(crate) fn ended(&mut self, attempt: AttemptId) {
-        self.started.remove(&attempt);
-        self.crew.replace_ended();
-        self.services.replace_ended();
+    pub(crate) fn on_finished(&mut self, attempt: AttemptId) {
+        self.stop_handles.remove(&attempt);
+        self.task_pool.replenish_threads();
+        self.service_pool.replenish_threads();
     }
 }
 
-impl Drop for Processes {
+impl Drop for CommandExecutor {
     fn drop(&mut self) {
-        self.started.values().for_each(|stop| stop.stop());
+        self.stop_handles.values().for_each(|stop_handle| stop_handle.cancel());
     }
 }
 
-impl Attempt {
-    /// Runs the attempt on this thread, or puts it back if there is no room for it now.
-    fn take_turn(mut self: Box<Self>, turn: &Turn<'_>) {
-        self.slot = turn.slot;
-        // The CPU affinity stays on the thread.
-        let marks_thread = self.job.spec.cpus > 0;
-        let ended = match panics::caught(|| run::run(&mut self)) {
-            Ok(Ok(ended)) => ended,
-            Ok(Err(error)) if turn.is_in_vain() => Computed::ended(room::none(&self.host.name, &error.to_string())),
-            Ok(Err(error)) => return turn.put_back(self.id, &error, move |turn| self.take_turn(turn)),
+impl CommandAttempt {
+    /// Runs the attempt on the current thread. Requeues the attempt if the host is temporarily out of system resources.
+    fn run_in_slot(mut self: Box<Self>, slot_context: &SlotContext<'_>) {
+        self.slot = slot_context.slot;
+        // CPU affinity persists on the thread, so the thread cannot be reused for another attempt.
+        let pins_thread = self.job.spec.cpus > 0;
+        let result = match panics::catch(|| run::run_attempt(&mut self)) {
+            Ok(Ok(result)) => result,
+            Ok(Err(error)) if slot_context.should_give_up() => {
+                AttemptCompletion::without_process(capacity::starvation_outcome(&self.host.name, &error.to_string()))
+            }
+            Ok(Err(error)) => {
+                return slot_context.requeue(self.id, &error, move |slot_context| self.run_in_slot(slot_context));
+            }
             Err(panic) => {
-                turn.end_thread();
-                Computed::Failed { reason: format!("internal error in the agent (a bug in Titan): {panic}") }
+                slot_context.retire_thread();
+                AttemptCompletion::Failed { reason: format!("internal error in the agent (a bug in Titan): {panic}") }
             }
         };
-        if marks_thread {
-            turn.end_thread();
+        if pins_thread {
+            slot_context.retire_thread();
         }
-        self.reporter.report(AttemptEvent::Ended(ended), !marks_thread);
+        self.reporter.report(AttemptEvent::Finished(result), !pins_thread);
     }
 }

@@ -1,5 +1,7 @@
-//! Runs one attempt from its spawn to its end. It reads the task's output, watches the time, the memory and the order to stop,
-//! and ends the whole tree. A task has ended when its own process has: what that left behind goes with it.
+//! Supervises one attempt from spawn to exit.
+//!
+//! The attempt's thread forwards the task's output, enforces its timeout and memory limit, and handles stop requests. A
+//! task is finished when its root process exits. Any leftover processes are then terminated.
 
 use std::io::{self, PipeReader, Read};
 use std::mem::MaybeUninit;
@@ -10,397 +12,460 @@ use std::time::{Duration, Instant};
 
 use rustix::io::{ioctl_fionread, read, retry_on_intr};
 use rustix::process::Signal;
-use titan_platform::Exhausted;
+use titan_platform::OomScope;
 use titan_platform::cgroup::TaskCgroup;
-use titan_platform::spawn::{Process, Program, Used};
-use titan_proto::capture::Channel;
-use titan_proto::command::PROJECT_DIRECTORY;
-use titan_proto::message::{Outcome, ToManager};
-use titan_proto::service::Service;
+use titan_platform::spawn::{ExitInfo, ProgramSpec, SpawnedProcess};
+use titan_proto::capture::CaptureChannel;
+use titan_proto::command::PROJECT_DIR_ENV;
+use titan_proto::message::{AttemptOutcome, ToManager};
+use titan_proto::service::ServiceConfig;
 
-use super::attempt::Attempt;
-use super::checkpoint::Periodic;
-use super::checks::Checks;
-use super::chunk::ChunkWriter;
-use super::directory::TaskDirectory;
-use super::ending::{Ending, RunSummary, conclude};
-use super::output::PIECE_BYTES;
-use super::outputs::{self, Unsent};
-use super::service::Replica;
-use super::start::Unspawned;
-use super::stop::{Order, is_stopped};
-use super::tree::Tree;
-use super::{command, limits, setup, start};
-use crate::core::Computed;
+use super::attempt::CommandAttempt;
+use super::checkpoint::CheckpointThread;
+use super::health_check::HealthCheckThread;
+use super::outcome::{CommandRunSummary, TerminationReason, determine_outcome};
+use super::output_files::{self, SendOutputsError};
+use super::output_sink::MAX_CHUNK_BYTES;
+use super::service::ServiceReplica;
+use super::spawn::CommandStartError;
+use super::stdin_chunk::ChunkWriter;
+use super::stop::{ReplicaStopReason, is_stopped};
+use super::task_dir::TaskDirectory;
+use super::tree::TaskProcessTree;
+use super::{command, resources, setup, spawn};
+use crate::core::AttemptCompletion;
 use crate::executor::AttemptEvent;
-use crate::poll::wait;
-use crate::suspension::Stopwatch;
+use crate::poll::wait_readable;
+use crate::suspension::SuspendAwareStopwatch;
 
-/// Longest wait between two looks at what no descriptor tells, such as the memory. Without cgroups the memory is
-/// polled, because an rlimit would count reserved addresses and not used memory.
-const LOOK_SPAN: Duration = Duration::from_millis(100);
-/// Longest wait between two looks while output waits on the disk.
-const BACKLOG_SPAN: Duration = Duration::from_millis(20);
-/// Time for which the other pipe isn't read after one was closed: a process that closes one usually exits, and that is told at once.
-const CLOSING_SPAN: Duration = Duration::from_millis(1);
-/// Time for processes that a task left running to end by themselves.
-const SETTLE_SPAN: Duration = Duration::from_millis(50);
-/// Time for such processes if they are at work: ending takes longer where all cores are taken.
-const BUSY_SETTLE_SPAN: Duration = Duration::from_millis(500);
-/// Time between two looks whether they have ended.
-const SETTLE_LOOK_SPAN: Duration = Duration::from_millis(2);
-/// Time between stopping a task and the end of the host's allocation, for sending its checkpoint.
+/// Polling interval for conditions that no file descriptor signals, such as memory usage.
+///
+/// Without cgroups, memory usage has to be polled, because an rlimit would restrict virtual address space rather than
+/// resident memory.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Polling interval while spilled output is waiting to be forwarded.
+const BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How long to pause reading after one output pipe closes. A process that closes a pipe is usually exiting, and its
+/// exit ends the pause immediately.
+const PIPE_CLOSE_DELAY: Duration = Duration::from_millis(1);
+/// How long leftover processes get to exit on their own after the root process has exited.
+const LEFTOVER_GRACE_PERIOD: Duration = Duration::from_millis(50);
+/// The grace period for leftover processes that are still busy. Exiting takes longer when all cores are loaded.
+const BUSY_LEFTOVER_GRACE_PERIOD: Duration = Duration::from_millis(500);
+/// Polling interval while waiting for leftover processes to exit.
+const LEFTOVER_POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// Time reserved for sending a task's checkpoint before the host's allocation expires.
 const CHECKPOINT_MARGIN: Duration = Duration::from_secs(60);
-/// Channels that a task writes to.
-const CHANNELS: [Channel; 2] = [Channel::Stdout, Channel::Stderr];
+/// The capture channel of each output pipe.
+const CHANNELS: [CaptureChannel; 2] = [CaptureChannel::Stdout, CaptureChannel::Stderr];
 
-/// Runs an attempt to its end.
+/// Runs an attempt to completion.
 ///
 /// # Errors
-/// The attempt couldn't begin and had no effect: the machine has too little of something that others give back.
-pub(super) fn run(attempt: &mut Attempt) -> io::Result<Computed> {
-    let Some(stopped) = attempt.stop.begin()? else { return Ok(Computed::Cancelled) };
-    let ended = run_until(attempt, &stopped);
-    attempt.stop.end();
-    ended
+/// Fails if the host is temporarily out of processes, file descriptors or memory. The task has not started in that
+/// case, so the attempt can be requeued.
+pub(super) fn run_attempt(attempt: &mut CommandAttempt) -> io::Result<AttemptCompletion> {
+    let Some(stop_pipe) = attempt.stop_handle.open_pipe()? else { return Ok(AttemptCompletion::Cancelled) };
+    let result = run_with_stop_pipe(attempt, &stop_pipe);
+    attempt.stop_handle.close_pipe();
+    result
 }
 
-fn run_until(attempt: &mut Attempt, stopped: &PipeReader) -> io::Result<Computed> {
+fn run_with_stop_pipe(attempt: &mut CommandAttempt, stop_pipe: &PipeReader) -> io::Result<AttemptCompletion> {
     if let Some(service) = &attempt.job.spec.service {
-        match Replica::new(service, attempt.task, &attempt.host.name) {
+        match ServiceReplica::new(service, attempt.task, &attempt.host.name) {
             Ok(replica) => attempt.replica = Some(replica),
-            Err(outcome) => return Ok(Computed::ended(outcome)),
+            Err(outcome) => return Ok(AttemptCompletion::without_process(outcome)),
         }
     }
-    let mut directory = None;
-    let (computed, has_run) = match prepare(attempt, stopped, &mut directory) {
-        Ok(running) => (Ok(running.finish(attempt, stopped, directory.as_mut())), true),
-        Err(Unspawned::NoRoom(error)) => (Err(error), false),
-        Err(Unspawned::NoFormat(outcome) | Unspawned::Failed(outcome)) => (Ok(Computed::ended(outcome)), false),
+    let mut task_dir = None;
+    let (result, was_spawned) = match start_command(attempt, stop_pipe, &mut task_dir) {
+        Ok(running_command) => (Ok(running_command.supervise(attempt, stop_pipe, task_dir.as_mut())), true),
+        Err(CommandStartError::ResourceShortage(error)) => (Err(error), false),
+        Err(CommandStartError::MissingShebang(outcome) | CommandStartError::Failed(outcome)) => {
+            (Ok(AttemptCompletion::without_process(outcome)), false)
+        }
     };
-    if let Some(mut directory) = directory {
-        if !matches!(computed, Ok(Computed::Ended { outcome: Outcome::Completed(_), .. })) {
-            directory.sent.clear();
+    if let Some(mut task_dir) = task_dir {
+        if !matches!(result, Ok(AttemptCompletion::CommandFinished { outcome: AttemptOutcome::Completed(_), .. })) {
+            task_dir.sent_paths.clear();
         }
-        // A service's files are its temporary state, unless outputs that it has declared were not sent.
-        let has_work = attempt.replica.is_none() || (!attempt.command.outputs.is_empty() && directory.sent.is_empty());
-        directory.release(attempt, has_run && has_work);
+        // A service's files are temporary state. Retain them only if the service declares outputs and none were sent.
+        let should_retain_files =
+            attempt.replica.is_none() || (!attempt.command.outputs.is_empty() && task_dir.sent_paths.is_empty());
+        task_dir.release(attempt, was_spawned && should_retain_files);
     }
-    computed
+    result
 }
 
-/// A spawned process.
-struct Running {
-    /// The process. Its pipes are those of [`CHANNELS`], until nothing more comes.
-    process: Process,
-    /// One of its pipes has just been closed.
-    is_closing: bool,
-    tree: Tree,
-    begun: Instant,
-    /// Folder that the task runs in. None: the agent's own.
-    folder: Option<PathBuf>,
-    /// Reason to end that somebody else has given.
-    told: Option<Ending>,
-    checkpoints: Option<Periodic>,
-    chunk: Option<ChunkWriter>,
-    _share: limits::Share,
-    /// The thread that looks whether a service is well.
-    _checks: Option<Checks>,
+/// A spawned command, together with the resources and helper threads that it uses.
+struct RunningCommand {
+    /// The root process. Its pipes correspond to [`CHANNELS`], and each becomes `None` at EOF.
+    process: SpawnedProcess,
+    /// Whether an output pipe has reached EOF since the previous poll.
+    pipe_just_closed: bool,
+    tree: TaskProcessTree,
+    started: Instant,
+    /// The task's working directory, or `None` if it inherits the agent's.
+    working_dir: Option<PathBuf>,
+    /// A termination request that has not been acted on yet.
+    requested_termination: Option<TerminationReason>,
+    checkpoint_thread: Option<CheckpointThread>,
+    stdin_writer: Option<ChunkWriter>,
+    _resources: resources::ResourceGrant,
+    _health_checks: Option<HealthCheckThread>,
 }
 
-fn prepare(
-    attempt: &Attempt,
-    stopped: &PipeReader,
-    directory: &mut Option<TaskDirectory>,
-) -> Result<Running, Unspawned> {
-    let mut folder = command::folder(attempt)?;
-    let mut environment = attempt.task_environment(setup::environment(attempt, stopped)?)?;
-    let share = attempt.take_share(&environment, || is_stopped(stopped))?;
-    share.tell(&mut environment);
-    if command::has_scratch(attempt) {
-        let path = directory.insert(TaskDirectory::prepare(attempt, stopped)?).path();
+/// Prepares the attempt's environment, resources and task directory, and spawns its process.
+///
+/// The directory is returned through `task_dir`, so that the caller can release it even if spawning fails.
+fn start_command(
+    attempt: &CommandAttempt,
+    stop_pipe: &PipeReader,
+    task_dir: &mut Option<TaskDirectory>,
+) -> Result<RunningCommand, CommandStartError> {
+    let mut working_dir = command::resolve_working_dir(attempt)?;
+    let mut environment = attempt.task_environment(setup::base_environment(attempt, stop_pipe)?)?;
+    let resources = attempt.acquire_resources(&environment, || is_stopped(stop_pipe))?;
+    resources.set_env_vars(&mut environment);
+    if command::uses_scratch_dir(attempt) {
+        let path = task_dir.insert(TaskDirectory::prepare(attempt, stop_pipe)?).path();
         environment.set("PWD", path);
-        folder = Some(path.to_owned());
+        working_dir = Some(path.to_owned());
     }
     if attempt.job.spec.venv.is_some() {
         environment.set(
-            PROJECT_DIRECTORY,
-            std::path::absolute(folder.as_deref().unwrap_or(Path::new("."))).unwrap_or_default(),
+            PROJECT_DIR_ENV,
+            std::path::absolute(working_dir.as_deref().unwrap_or(Path::new("."))).unwrap_or_default(),
         );
     }
-    let checkpoint = attempt.command.checkpoint.as_ref().zip(folder.as_deref());
-    let checkpoints = checkpoint.map(|(checkpoint, root)| Periodic::start(attempt, root, checkpoint));
-    let checkpoints = checkpoints.transpose().map_err(Unspawned::NoRoom)?;
-    let words = &attempt.command.words;
-    let program = command::build(attempt, words, &environment, folder.as_deref(), false)?;
-    // This thread is the attempt's own. The task inherits its settings, and if there are any, the thread ends with the attempt.
-    share.apply();
-    // The cgroup is made before the spawn: the agent may be moved for it, and only a process that starts where the agent then is
-    // can be moved on to the task's cgroup.
-    let cgroup = attempt.host.shares.bound_memory(attempt.id, attempt.job.spec.memory_bytes, &attempt.host.scratch);
-    let spawn = |mut program: Program<'_>| {
-        let (chunk, stdin) = ChunkWriter::start(&attempt.staged)?.unzip();
+    let checkpoint = attempt.command.checkpoint.as_ref().zip(working_dir.as_deref());
+    let checkpoint_thread = checkpoint.map(|(checkpoint, root)| CheckpointThread::start(attempt, root, checkpoint));
+    let checkpoint_thread = checkpoint_thread.transpose().map_err(CommandStartError::ResourceShortage)?;
+    let args = &attempt.command.args;
+    let program = command::build_program(attempt, args, &environment, working_dir.as_deref(), false)?;
+    // The task inherits this thread's CPU affinity. A pinned thread exits after the attempt, so later attempts are
+    // unaffected.
+    resources.pin_current_thread();
+    // Create the cgroup before spawning. The first call may move the agent to another cgroup, and a child can join the
+    // task's cgroup only if it is spawned after that move.
+    let cgroup =
+        attempt.host.resources.create_memory_cgroup(attempt.id, attempt.job.spec.memory_bytes, &attempt.host.scratch);
+    let try_spawn = |mut program: ProgramSpec<'_>| {
+        let (stdin_writer, stdin) = ChunkWriter::start(&attempt.inputs)?.unzip();
         program.stdin = stdin.or(program.stdin);
-        program.cgroup = cgroup.as_ref().and_then(|cgroup| cgroup.procs().ok());
-        start::start(&program, attempt).map(|process| (process, chunk))
+        program.cgroup_procs = cgroup.as_ref().and_then(|cgroup| cgroup.open_procs().ok());
+        spawn::spawn_with_retry(&program, attempt).map(|process| (process, stdin_writer))
     };
-    let (process, chunk) = match spawn(program) {
-        // A script that names no interpreter is run by sh, as shells do.
-        Err(Unspawned::NoFormat(_)) => spawn(command::build(attempt, words, &environment, folder.as_deref(), true)?),
-        spawned => spawned,
+    let (process, stdin_writer) = match try_spawn(program) {
+        // Like a shell, fall back to `sh` for a script without a shebang line.
+        Err(CommandStartError::MissingShebang(_)) => {
+            try_spawn(command::build_program(attempt, args, &environment, working_dir.as_deref(), true)?)
+        }
+        result => result,
     }?;
     let cgroup = cgroup.filter(|_| process.is_in_cgroup);
-    let tree = Tree::new(process.pid, environment.marks(), cgroup);
-    let checks = match &attempt.job.spec.service {
-        Some(service) => Checks::begin(attempt, service, &environment, folder.as_deref()),
+    let tree = TaskProcessTree::new(process.pid, environment.process_markers(), cgroup);
+    let health_checks = match &attempt.job.spec.service {
+        Some(service) => HealthCheckThread::start(attempt, service, &environment, working_dir.as_deref()),
         None => Ok(None),
     };
-    let (checks, told) = match checks {
-        Ok(checks) => (checks, None),
-        Err(problem) => (None, Some(Ending::Unwell { problem: reason_of(&problem) })),
+    let (health_checks, requested_termination) = match health_checks {
+        Ok(health_checks) => (health_checks, None),
+        Err(error) => (None, Some(TerminationReason::Unhealthy { message: failure_reason(&error) })),
     };
-    Ok(Running {
+    Ok(RunningCommand {
         process,
-        is_closing: false,
+        pipe_just_closed: false,
         tree,
-        begun: Instant::now(),
-        folder,
-        told,
-        checkpoints,
-        chunk,
-        _share: share,
-        _checks: checks,
+        started: Instant::now(),
+        working_dir,
+        requested_termination,
+        checkpoint_thread,
+        stdin_writer,
+        _resources: resources,
+        _health_checks: health_checks,
     })
 }
 
-impl Running {
-    fn finish(
+impl RunningCommand {
+    /// Monitors the process until it exits, then terminates leftover processes and sends the output files.
+    fn supervise(
         mut self,
-        attempt: &mut Attempt,
-        stopped: &PipeReader,
-        directory: Option<&mut TaskDirectory>,
-    ) -> Computed {
+        attempt: &mut CommandAttempt,
+        stop_pipe: &PipeReader,
+        task_dir: Option<&mut TaskDirectory>,
+    ) -> AttemptCompletion {
         let timeout_ms = attempt.job.spec.timeout_ms;
-        let stopwatch = (timeout_ms > 0).then(Stopwatch::start);
-        let next_deadline = |attempt: &Attempt| {
-            let timeout = stopwatch.and_then(|stopwatch| stopwatch.reaches(Duration::from_millis(timeout_ms)));
-            let deadlines = [(timeout, Ending::TimedOut), (preemption(attempt), Ending::Preempted)];
-            deadlines.into_iter().filter_map(|(at, ending)| Some((at?, ending))).min_by_key(|(at, _)| *at)
+        let stopwatch = (timeout_ms > 0).then(SuspendAwareStopwatch::start);
+        let next_deadline = |attempt: &CommandAttempt| {
+            let timeout = stopwatch.and_then(|stopwatch| stopwatch.deadline_for(Duration::from_millis(timeout_ms)));
+            let deadlines =
+                [(timeout, TerminationReason::TimedOut), (preemption_deadline(attempt), TerminationReason::Preempted)];
+            deadlines
+                .into_iter()
+                .filter_map(|(deadline, termination)| Some((deadline?, termination)))
+                .min_by_key(|(deadline, _)| *deadline)
         };
         let mut deadline = next_deadline(attempt);
-        let mut ending = None;
+        let mut termination = None;
         let mut kill_at = None;
-        while !self.step(attempt, stopped, ending.is_some(), kill_at.or(deadline.as_ref().map(|(at, _)| *at))) {
+        while !self.poll_once(
+            attempt,
+            stop_pipe,
+            termination.is_some(),
+            kill_at.or(deadline.as_ref().map(|(deadline, _)| *deadline)),
+        ) {
             let now = Instant::now();
-            if ending.is_none() {
+            if termination.is_none() {
                 deadline = next_deadline(attempt);
-                ending = self.find_ending(attempt, deadline.as_ref(), now);
-                if ending.is_some() {
+                termination = self.check_termination(attempt, deadline.as_ref(), now);
+                if termination.is_some() {
                     match &attempt.job.spec.service {
-                        Some(service) => self.tree.ask_root(signal_of(service)),
+                        Some(service) => self.tree.signal_root(stop_signal(service)),
                         None => self.tree.terminate(),
                     }
                     kill_at = Some(now + Duration::from_millis(attempt.job.spec.kill_after_ms));
                 }
-            } else if kill_at.is_some_and(|at| now >= at) {
+            } else if kill_at.is_some_and(|kill_at| now >= kill_at) {
                 self.tree.kill();
-                kill_at = Some(now + LOOK_SPAN);
+                kill_at = Some(now + POLL_INTERVAL);
             }
         }
-        let wall = self.begun.elapsed();
-        let is_alone = self.settle(attempt, stopped, ending.is_none());
-        // A part of the output is no result, however well the task ended.
-        let mut is_whole = self.drain(attempt, stopped);
-        // The process is waited for only after this: until then nobody else gets its pid, or its group's.
-        if !is_alone {
-            if ending.is_none()
-                && let Some(names) = self.tree.names()
+        let wall_time = self.started.elapsed();
+        let all_exited = self.wait_for_leftovers(attempt, stop_pipe, termination.is_none());
+        // An attempt with truncated output must not count as completed, even if the process succeeded.
+        let mut is_output_complete = self.drain_pipes(attempt, stop_pipe);
+        // Terminate leftover processes before reaping the root, because reaping allows its PID and process group ID to
+        // be reused.
+        if !all_exited {
+            if termination.is_none()
+                && let Some(programs) = self.tree.format_leftover_names()
             {
-                attempt.reporter.report(AttemptEvent::Message(ToManager::Left { task: attempt.task, names }), true);
+                attempt
+                    .reporter
+                    .report(AttemptEvent::Notice(ToManager::LeftoverProcesses { task: attempt.task, programs }), true);
             }
-            self.tree.end_rest(Duration::from_millis(attempt.job.spec.kill_after_ms));
+            self.tree.terminate_leftovers(Duration::from_millis(attempt.job.spec.kill_after_ms));
         }
-        let used = self.process.wait().ok();
-        ending = ending.or_else(|| self.ended_for_memory(attempt, used.as_ref()));
-        ending = ending.or_else(|| Some(Ending::Incomplete { problem: self.chunk.as_ref()?.problem()? }));
-        let has_ended_well = match &ending {
-            None => used.as_ref().is_some_and(|used| used.status.success()),
-            Some(ending) => *ending == Ending::Retired,
+        let exit_info = self.process.wait().ok();
+        termination = termination.or_else(|| self.detect_oom_kill(attempt, exit_info.as_ref()));
+        termination = termination
+            .or_else(|| Some(TerminationReason::IoFailed { message: self.stdin_writer.as_ref()?.error_message()? }));
+        let has_succeeded = match &termination {
+            None => exit_info.as_ref().is_some_and(|exit_info| exit_info.status.success()),
+            Some(termination) => *termination == TerminationReason::Retired,
         };
-        if is_whole
-            && has_ended_well
-            && let Some(directory) = directory
+        if is_output_complete
+            && has_succeeded
+            && let Some(task_dir) = task_dir
         {
-            match outputs::send(attempt, directory, || is_stopped(stopped)) {
+            match output_files::send(attempt, task_dir, || is_stopped(stop_pipe)) {
                 Ok(()) => {}
-                Err(Unsent::Failed(error)) => ending = Some(Ending::Incomplete { problem: error.to_string() }),
-                Err(Unsent::Stopped) => ending = Some(Ending::Stopped),
+                Err(SendOutputsError::Failed(error)) => {
+                    termination = Some(TerminationReason::IoFailed { message: error.to_string() });
+                }
+                Err(SendOutputsError::Stopped) => termination = Some(TerminationReason::Stopped),
             }
         }
-        is_whole = is_whole && (ending == Some(Ending::Stopped) || attempt.sink.flush_waiting(|| is_stopped(stopped)));
-        if !is_whole {
-            ending = Some(Ending::Stopped);
-        } else if attempt.sink.is_lost() && ending != Some(Ending::Stopped) {
-            ending = Some(Ending::OutputLost);
+        is_output_complete = is_output_complete
+            && (termination == Some(TerminationReason::Stopped)
+                || attempt.sink.flush_blocking(|| is_stopped(stop_pipe)));
+        if !is_output_complete {
+            termination = Some(TerminationReason::Stopped);
+        } else if attempt.sink.has_lost_data() && termination != Some(TerminationReason::Stopped) {
+            termination = Some(TerminationReason::OutputLost);
         }
-        let has_failed = !has_ended_well || ending.is_some();
-        let saved = self.checkpoints.take().map(|checkpoints| checkpoints.finish(has_failed)).unwrap_or_default();
-        conclude(attempt, self.folder.as_deref(), ending.as_ref(), &RunSummary { wall, saved, used })
+        let has_failed = !has_succeeded || termination.is_some();
+        let checkpoint = self.checkpoint_thread.take().map(|thread| thread.finish(has_failed)).unwrap_or_default();
+        determine_outcome(
+            attempt,
+            self.working_dir.as_deref(),
+            termination.as_ref(),
+            &CommandRunSummary { wall_time, checkpoint, exit_info },
+        )
     }
 
-    /// Finds out whether the kernel has killed the task for want of memory, and whose memory that was.
-    fn ended_for_memory(&self, attempt: &Attempt, used: Option<&Used>) -> Option<Ending> {
-        match self.tree.cgroup.as_ref().map(TaskCgroup::ended_for) {
-            Some(Some(Exhausted::Task)) => Some(Ending::TooLarge { used_bytes: attempt.job.spec.memory_bytes }),
-            Some(Some(Exhausted::Machine)) => Some(Ending::MachineFull),
+    /// Checks whether the OOM killer killed the task, and whether the task's limit or the host's memory was exhausted.
+    fn detect_oom_kill(&self, attempt: &CommandAttempt, exit_info: Option<&ExitInfo>) -> Option<TerminationReason> {
+        match self.tree.cgroup.as_ref().map(TaskCgroup::oom_scope) {
+            Some(Some(OomScope::Task)) => {
+                Some(TerminationReason::MemoryLimitExceeded { used_bytes: attempt.job.spec.memory_bytes })
+            }
+            Some(Some(OomScope::Machine)) => Some(TerminationReason::HostOutOfMemory),
             Some(None) => None,
-            None => (used.is_some_and(was_killed) && attempt.host.shares.exhaustion.was_just_now())
-                .then_some(Ending::MachineFull),
+            None => (exit_info.is_some_and(was_killed) && attempt.host.resources.oom_detector.poll_recent_kill())
+                .then_some(TerminationReason::HostOutOfMemory),
         }
     }
 
-    /// Returns true if nothing else of the task runs after its exit. If the rest `may` go on for a moment, processes that end in
-    /// that time still belong to the task, and so does what they write: `tee` in `> >(tee log)`, or a helper that cleans up.
-    fn settle(&mut self, attempt: &mut Attempt, stopped: &PipeReader, may: bool) -> bool {
-        let exited = Instant::now();
-        while !self.tree.processes.is_gone() {
-            let goes_on = match exited.elapsed() {
-                _ if !may => false,
-                span if span < SETTLE_SPAN => true,
-                span => span < BUSY_SETTLE_SPAN && self.tree.processes.is_busy(),
+    /// Returns true if all processes of the task have exited. Must be called after the root process has exited.
+    ///
+    /// If `allow_grace_period` is set, waits briefly for leftover processes and captures their output. Examples are
+    /// `tee` in `> >(tee log)`, or a cleanup helper.
+    fn wait_for_leftovers(
+        &mut self,
+        attempt: &mut CommandAttempt,
+        stop_pipe: &PipeReader,
+        allow_grace_period: bool,
+    ) -> bool {
+        let exited_at = Instant::now();
+        while !self.tree.processes.has_exited() {
+            let keep_waiting = match exited_at.elapsed() {
+                _ if !allow_grace_period => false,
+                elapsed if elapsed < LEFTOVER_GRACE_PERIOD => true,
+                elapsed => elapsed < BUSY_LEFTOVER_GRACE_PERIOD && self.tree.processes.is_busy(),
             };
-            if !goes_on || !self.drain(attempt, stopped) {
+            if !keep_waiting || !self.drain_pipes(attempt, stop_pipe) {
                 return false;
             }
-            std::thread::sleep(SETTLE_LOOK_SPAN);
+            std::thread::sleep(LEFTOVER_POLL_INTERVAL);
         }
         true
     }
 
-    /// Waits until something happens, and reads the output that is there. True: the process has exited.
-    fn step(&mut self, attempt: &mut Attempt, stopped: &PipeReader, is_ending: bool, next: Option<Instant>) -> bool {
-        let until = next.map_or(Duration::MAX, |at| at.saturating_duration_since(Instant::now()));
-        // Room comes as the manager takes what was sent. It is waited for here, since the poll doesn't see it.
-        let has_room = attempt.sink.has_room(until.min(LOOK_SPAN));
-        let span = match has_room {
+    /// Waits for output, a stop request, the process's exit or `deadline`, and reads any available output. Returns true
+    /// if the process has exited.
+    fn poll_once(
+        &mut self,
+        attempt: &mut CommandAttempt,
+        stop_pipe: &PipeReader,
+        is_terminating: bool,
+        deadline: Option<Instant>,
+    ) -> bool {
+        let time_left = deadline.map_or(Duration::MAX, |deadline| deadline.saturating_duration_since(Instant::now()));
+        // Wait for sink capacity separately, because there is no file descriptor to poll for it.
+        let has_capacity = attempt.sink.poll_capacity(time_left.min(POLL_INTERVAL));
+        let timeout = match has_capacity {
             false => Duration::ZERO,
-            // Output that waits on the disk is passed on when there is room.
-            true if !attempt.sink.is_flushed() => until.min(BACKLOG_SPAN),
-            true if self.is_watched(attempt) => until.min(LOOK_SPAN),
-            true => until,
+            // Wake up regularly to forward spilled output as capacity becomes available.
+            true if !attempt.sink.is_flushed() => time_left.min(BACKLOG_POLL_INTERVAL),
+            true if self.needs_memory_polling(attempt) => time_left.min(POLL_INTERVAL),
+            true => time_left,
         };
-        let (reads, span) = match std::mem::take(&mut self.is_closing) {
-            true => (false, span.min(CLOSING_SPAN)),
-            false => (has_room, span),
+        let (should_read, timeout) = match std::mem::take(&mut self.pipe_just_closed) {
+            true => (false, timeout.min(PIPE_CLOSE_DELAY)),
+            false => (has_capacity, timeout),
         };
-        let wanted = self.process.pipes.each_ref().map(|pipe| pipe.as_ref().filter(|_| reads).map(AsFd::as_fd));
-        let stop = (!is_ending).then(|| stopped.as_fd());
-        let ready = wait([Some(self.process.exited.as_fd()), stop, wanted[0], wanted[1]], span);
+        let output_fds =
+            self.process.pipes.each_ref().map(|pipe| pipe.as_ref().filter(|_| should_read).map(AsFd::as_fd));
+        let stop_fd = (!is_terminating).then(|| stop_pipe.as_fd());
+        let ready = wait_readable([Some(self.process.exit_fd.as_fd()), stop_fd, output_fds[0], output_fds[1]], timeout);
         if ready[1] {
-            self.told = Some(hear(stopped, attempt));
+            self.requested_termination = Some(read_stop_request(stop_pipe, attempt));
         }
-        for number in [0, 1] {
-            if ready[2 + number] {
-                self.read(number, PIECE_BYTES, attempt);
+        for pipe_index in [0, 1] {
+            if ready[2 + pipe_index] {
+                self.read_pipe(pipe_index, MAX_CHUNK_BYTES, attempt);
             }
         }
         ready[0]
     }
 
-    fn find_ending(&mut self, attempt: &Attempt, deadline: Option<&(Instant, Ending)>, now: Instant) -> Option<Ending> {
-        if let Some(ending) = self.told.take() {
-            return Some(ending);
+    /// Returns the reason to terminate the task now, if any: a stop request, an expired deadline or excess memory usage.
+    fn check_termination(
+        &mut self,
+        attempt: &CommandAttempt,
+        deadline: Option<&(Instant, TerminationReason)>,
+        now: Instant,
+    ) -> Option<TerminationReason> {
+        if let Some(termination) = self.requested_termination.take() {
+            return Some(termination);
         }
-        if let Some((_, ending)) = deadline.filter(|(at, _)| now >= *at) {
-            return Some(ending.clone());
+        if let Some((_, termination)) = deadline.filter(|(deadline, _)| now >= *deadline) {
+            return Some(termination.clone());
         }
-        let most = attempt.job.spec.memory_bytes;
-        let measured = self.is_watched(attempt).then(|| self.tree.processes.resident_bytes())?;
+        let limit_bytes = attempt.job.spec.memory_bytes;
+        let measurement = self.needs_memory_polling(attempt).then(|| self.tree.processes.resident_bytes())?;
         let used_bytes =
-            measured.inspect_err(|error| attempt.warn(format!("memory limits are not enforced: {error}"))).ok()?;
-        (used_bytes > most).then_some(Ending::TooLarge { used_bytes })
+            measurement.inspect_err(|error| attempt.warn(format!("memory limits are not enforced: {error}"))).ok()?;
+        (used_bytes > limit_bytes).then_some(TerminationReason::MemoryLimitExceeded { used_bytes })
     }
 
-    /// Returns true if the task's memory has to be looked at, because the kernel doesn't limit it.
-    fn is_watched(&self, attempt: &Attempt) -> bool {
+    /// Returns true if the task has a memory limit that no cgroup enforces.
+    fn needs_memory_polling(&self, attempt: &CommandAttempt) -> bool {
         attempt.job.spec.memory_bytes > 0 && self.tree.cgroup.is_none()
     }
 
-    /// Reads what is in the pipes after the exit. What others write later doesn't count. False: the attempt was told to stop
-    /// before everything was taken.
-    fn drain(&mut self, attempt: &mut Attempt, stopped: &PipeReader) -> bool {
-        for number in [0, 1] {
-            let waits = self.process.pipes[number].as_ref().and_then(|pipe| ioctl_fionread(pipe).ok());
-            let mut left = waits.unwrap_or(0) as usize;
-            while left > 0 {
-                if !attempt.sink.wait_for_room(|| is_stopped(stopped)) {
+    /// Reads the data that is currently buffered in the pipes, ignoring anything that leftover processes write later.
+    /// Returns false if the attempt was stopped before all data was read.
+    fn drain_pipes(&mut self, attempt: &mut CommandAttempt, stop_pipe: &PipeReader) -> bool {
+        for pipe_index in [0, 1] {
+            let buffered_bytes = self.process.pipes[pipe_index].as_ref().and_then(|pipe| ioctl_fionread(pipe).ok());
+            let mut remaining_bytes = buffered_bytes.unwrap_or(0) as usize;
+            while remaining_bytes > 0 {
+                if !attempt.sink.wait_for_capacity(|| is_stopped(stop_pipe)) {
                     return false;
                 }
-                match self.read(number, left, attempt) {
+                match self.read_pipe(pipe_index, remaining_bytes, attempt) {
                     0 => break,
-                    length => left = left.saturating_sub(length),
+                    length => remaining_bytes = remaining_bytes.saturating_sub(length),
                 }
             }
         }
         true
     }
 
-    /// Reads one piece of at most `most` bytes from a pipe, and returns its length.
+    /// Reads up to `max_bytes` from a pipe and forwards the data. Returns the number of bytes read.
     ///
-    /// Not inlined, so that the buffer is on the stack no longer than needed.
+    /// Never inlined, so that the large buffer occupies the stack only during this call.
     #[inline(never)]
-    fn read(&mut self, number: usize, most: usize, attempt: &mut Attempt) -> usize {
-        let Some(pipe) = &mut self.process.pipes[number] else { return 0 };
-        // The buffer isn't zeroed: that would take longer than reading what most tasks write.
-        let mut room = [MaybeUninit::uninit(); PIECE_BYTES];
-        let room = &mut room[..most.min(PIECE_BYTES)];
-        let length = retry_on_intr(|| {
-            let (piece, _) = read(&*pipe, &mut *room)?;
-            if !piece.is_empty() && !attempt.take_words(piece) {
-                attempt.sink.take(CHANNELS[number], piece);
+    fn read_pipe(&mut self, pipe_index: usize, max_bytes: usize, attempt: &mut CommandAttempt) -> usize {
+        let Some(pipe) = &mut self.process.pipes[pipe_index] else { return 0 };
+        // Leave the buffer uninitialized, because zeroing it would take longer than reading the output of a typical
+        // task.
+        let mut buffer = [MaybeUninit::uninit(); MAX_CHUNK_BYTES];
+        let buffer = &mut buffer[..max_bytes.min(MAX_CHUNK_BYTES)];
+        let read_result = retry_on_intr(|| {
+            let (chunk, _) = read(&*pipe, &mut *buffer)?;
+            if !chunk.is_empty() && !attempt.log_replica_output(chunk) {
+                attempt.sink.write_record(CHANNELS[pipe_index], chunk);
             }
-            Ok(piece.len())
+            Ok(chunk.len())
         });
-        match length {
+        match read_result {
             Ok(length @ 1..) => length,
             _ => {
-                self.process.pipes[number] = None;
-                self.is_closing = true;
+                self.process.pipes[pipe_index] = None;
+                self.pipe_just_closed = true;
                 0
             }
         }
     }
 }
 
-/// Reads why the attempt is to end: a byte stands for an order, and a closed pipe for a stop.
-fn hear(mut stopped: &PipeReader, attempt: &Attempt) -> Ending {
-    let has_order = stopped.read(&mut [0]).is_ok_and(|length| length > 0);
-    match attempt.stop.ordered().filter(|_| has_order) {
-        Some(Order::Retire) => Ending::Retired,
-        Some(Order::End(problem)) => Ending::Unwell { problem },
-        None => Ending::Stopped,
+/// Reads from the stop pipe. A byte signals a [`ReplicaStopReason`], and EOF signals cancellation.
+fn read_stop_request(mut stop_pipe: &PipeReader, attempt: &CommandAttempt) -> TerminationReason {
+    let has_request = stop_pipe.read(&mut [0]).is_ok_and(|length| length > 0);
+    match attempt.stop_handle.replica_stop_reason().filter(|_| has_request) {
+        Some(ReplicaStopReason::Retired) => TerminationReason::Retired,
+        Some(ReplicaStopReason::Unhealthy(message)) => TerminationReason::Unhealthy { message },
+        None => TerminationReason::Stopped,
     }
 }
 
-fn signal_of(service: &Service) -> Signal {
+fn stop_signal(service: &ServiceConfig) -> Signal {
     titan_platform::signals::from_linux_number(service.stop_signal).unwrap_or(Signal::TERM)
 }
 
-fn reason_of(outcome: &Outcome) -> String {
+fn failure_reason(outcome: &AttemptOutcome) -> String {
     match outcome {
-        Outcome::Failed { reason, .. } => reason.clone(),
+        AttemptOutcome::Failed { reason, .. } => reason.clone(),
         _ => "cannot run the health check".to_owned(),
     }
 }
 
-/// Returns when a task with a checkpoint has to be stopped, so that the checkpoint is saved before the allocation ends.
-fn preemption(attempt: &Attempt) -> Option<Instant> {
-    let (end, length) = attempt.host.allocation.filter(|_| attempt.command.checkpoint.is_some())?;
-    end.checked_sub((Duration::from_millis(attempt.job.spec.kill_after_ms) + CHECKPOINT_MARGIN).min(length / 3))
+/// Returns the time at which a task with a checkpoint must be stopped, so that the checkpoint is saved before the
+/// allocation expires.
+fn preemption_deadline(attempt: &CommandAttempt) -> Option<Instant> {
+    let (expires_at, duration) = attempt.host.allocation.filter(|_| attempt.command.checkpoint.is_some())?;
+    expires_at
+        .checked_sub((Duration::from_millis(attempt.job.spec.kill_after_ms) + CHECKPOINT_MARGIN).min(duration / 3))
 }
 
-/// Returns true if the process was killed by SIGKILL, or says, as shells do, that its command was.
-fn was_killed(used: &Used) -> bool {
-    let kill = Signal::KILL.as_raw();
-    used.status.signal() == Some(kill) || used.status.code() == Some(128 + kill)
+/// Returns true if the process was killed by SIGKILL, or exited with code 137, which is how a shell reports that its
+/// child was killed by SIGKILL.
+fn was_killed(exit_info: &ExitInfo) -> bool {
+    let sigkill = Signal::KILL.as_raw();
+    exit_info.status.signal() == Some(sigkill) || exit_info.status.code() == Some(128 + sigkill)
 }

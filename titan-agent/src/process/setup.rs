@@ -1,4 +1,5 @@
-//! Runs a job's `setup` once under `sh`, before the job's first task here. The tasks get the environment that it leaves.
+//! Runs a job's setup script with `sh`, once per agent, before the job's first task. Tasks inherit the environment that
+//! the script produces.
 
 use std::ffi::{CString, OsString};
 use std::fs::{self, File, OpenOptions};
@@ -10,193 +11,224 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use titan_platform::spawn::{Goes, Process, Program};
+use titan_platform::spawn::{ProgramSpec, Redirect, SpawnedProcess};
 use titan_platform::sync::lock;
-use titan_proto::command::{PROJECT_DIRECTORY, SETUP_CHECK, SETUP_DIRECTORY, VENV_DIRECTORY};
-use titan_proto::message::{Fault, Outcome};
+use titan_proto::command::{PROJECT_DIR_ENV, SETUP_DIR_ENV, SETUP_STATUS_CHECK, VENV_DIR_ENV};
+use titan_proto::message::{AttemptOutcome, FailureCause};
 
-use super::attempt::Attempt;
-use super::environment::{Environment, Inherited};
-use super::start::Unspawned;
+use super::attempt::CommandAttempt;
+use super::environment::{BaseEnvironment, TaskEnvironment};
+use super::spawn::CommandStartError;
 use super::stop::is_stopped;
-use super::tree::Tree;
-use crate::files::place::PlaceError;
-use crate::files::workspace::Workspace;
-use crate::poll::wait;
-use crate::{cache, room, venv};
+use super::tree::TaskProcessTree;
+use crate::files::materialize::MaterializeError;
+use crate::files::workspace::TaskWorkspace;
+use crate::poll::wait_readable;
+use crate::{cache, capacity, venv};
 
-/// Longest time that a setup may take.
-const SETUP_SPAN: Duration = Duration::from_secs(600);
-/// Time from SIGTERM to SIGKILL.
-const STOP_SPAN: Duration = Duration::from_secs(2);
-/// Number of bytes that are read from the end of the setup's stderr.
-const SAID_BYTES: u64 = 8 << 10;
-/// Number of lines of its stderr that are told when it fails.
-const TOLD_LINES: usize = 3;
+/// Maximum run time of a setup script.
+const SETUP_TIMEOUT: Duration = Duration::from_secs(600);
+/// Delay between SIGTERM and SIGKILL.
+const KILL_GRACE_PERIOD: Duration = Duration::from_secs(2);
+/// Number of bytes to read from the end of the script's stderr.
+const STDERR_TAIL_BYTES: u64 = 8 << 10;
+/// Number of stderr lines to include in an error or warning.
+const STDERR_TAIL_LINES: usize = 3;
 
-/// Returns the environment that tasks of the attempt's job start from: what the agent has, if there is no setup.
-pub(super) fn environment(attempt: &Attempt, stopped: &PipeReader) -> Result<Arc<Inherited>, Unspawned> {
-    let Some(setup) = &attempt.job.spec.setup else { return Ok(Inherited::of_agent()) };
-    // The lock is held while the setup runs, so that other attempts that need it wait.
-    let mut kept = lock(&attempt.job.environment);
-    if let Some(environment) = &*kept {
-        return environment.clone().map_err(Unspawned::Failed);
+/// Returns the base environment for the tasks of the attempt's job, running the setup script if it has not run yet.
+/// Without a setup script, this is the agent's environment.
+pub(super) fn base_environment(
+    attempt: &CommandAttempt,
+    stop_pipe: &PipeReader,
+) -> Result<Arc<BaseEnvironment>, CommandStartError> {
+    let Some(setup_script) = &attempt.job.spec.setup else { return Ok(BaseEnvironment::from_agent()) };
+    // Hold the lock while the script runs, so that other attempts of the job wait for its result.
+    let mut cached_result = lock(&attempt.job.setup_result);
+    if let Some(result) = &*cached_result {
+        return result.clone().map_err(CommandStartError::Failed);
     }
-    let environment = match run(attempt, &setup.0, stopped) {
+    let result = match run_script(attempt, &setup_script.0, stop_pipe) {
         Ok(environment) => Ok(Arc::new(environment)),
-        Err(Unspawned::Failed(failure @ Outcome::Failed { fault: Fault::Setup, .. })) => Err(failure),
-        // The next attempt tries again.
-        Err(unspawned) => return Err(unspawned),
+        Err(CommandStartError::Failed(failure @ AttemptOutcome::Failed { cause: FailureCause::Setup, .. })) => {
+            Err(failure)
+        }
+        // Do not cache errors that the script did not cause, so that the next attempt runs it again.
+        Err(error) => return Err(error),
     };
-    kept.insert(environment).clone().map_err(Unspawned::Failed)
+    cached_result.insert(result).clone().map_err(CommandStartError::Failed)
 }
 
-/// Waits for a setup's end, or ends it when it isn't to go on. Returns the outcome of the attempt if the setup was ended.
-fn watch(attempt: &Attempt, process: &Process, tree: &Tree, stopped: &PipeReader) -> Option<Outcome> {
-    let begun = Instant::now();
-    let mut overdue = None;
+/// Waits for the setup script to exit, terminating it on timeout or cancellation. Returns the attempt's outcome if the
+/// script was terminated.
+fn wait_for_exit(
+    attempt: &CommandAttempt,
+    process: &SpawnedProcess,
+    tree: &TaskProcessTree,
+    stop_pipe: &PipeReader,
+) -> Option<AttemptOutcome> {
+    let started = Instant::now();
+    let mut abort_outcome = None;
     let mut kill_at = None;
     loop {
-        let stop = overdue.is_none().then(|| stopped.as_fd());
-        let until = kill_at.unwrap_or(begun + SETUP_SPAN).saturating_duration_since(Instant::now());
-        let ready = wait([Some(process.exited.as_fd()), stop], until);
+        let stop_fd = abort_outcome.is_none().then(|| stop_pipe.as_fd());
+        let timeout = kill_at.unwrap_or(started + SETUP_TIMEOUT).saturating_duration_since(Instant::now());
+        let ready = wait_readable([Some(process.exit_fd.as_fd()), stop_fd], timeout);
         if ready[0] {
-            return overdue;
+            return abort_outcome;
         }
         let now = Instant::now();
-        if overdue.is_none() && (ready[1] || now >= begun + SETUP_SPAN) {
-            overdue = Some(match ready[1] {
-                true => Outcome::Cancelled,
-                false => failure(attempt, &format!(": timed out after {} s", SETUP_SPAN.as_secs())),
+        if abort_outcome.is_none() && (ready[1] || now >= started + SETUP_TIMEOUT) {
+            abort_outcome = Some(match ready[1] {
+                true => AttemptOutcome::Cancelled,
+                false => setup_failure(attempt, &format!(": timed out after {} s", SETUP_TIMEOUT.as_secs())),
             });
             tree.terminate();
-            kill_at = Some(now + STOP_SPAN);
-        } else if kill_at.is_some_and(|at| now >= at) {
+            kill_at = Some(now + KILL_GRACE_PERIOD);
+        } else if kill_at.is_some_and(|kill_at| now >= kill_at) {
             tree.kill();
-            kill_at = Some(now + STOP_SPAN);
+            kill_at = Some(now + KILL_GRACE_PERIOD);
         }
     }
 }
 
-fn failure(attempt: &Attempt, why: &str) -> Outcome {
-    Outcome::setup_failed(format!("setup failed on {}{why}", attempt.host.name))
+fn setup_failure(attempt: &CommandAttempt, detail: &str) -> AttemptOutcome {
+    AttemptOutcome::setup_failed(format!("setup failed on {}{detail}", attempt.host.name))
 }
 
-fn run(attempt: &Attempt, setup: &[u8], stopped: &PipeReader) -> Result<Inherited, Unspawned> {
-    if is_stopped(stopped) {
-        return Err(Outcome::Cancelled.into());
+fn run_script(
+    attempt: &CommandAttempt,
+    setup_script: &[u8],
+    stop_pipe: &PipeReader,
+) -> Result<BaseEnvironment, CommandStartError> {
+    if is_stopped(stop_pipe) {
+        return Err(AttemptOutcome::Cancelled.into());
     }
-    let cannot = |error: io::Error| match room::is_short(&error) {
-        true => Unspawned::NoRoom(error),
-        false => Outcome::setup_failed(format!("cannot run setup on {}: {error}", attempt.host.name)).into(),
+    let to_start_error = |error: io::Error| match capacity::is_resource_shortage(&error) {
+        true => CommandStartError::ResourceShortage(error),
+        false => AttemptOutcome::setup_failed(format!("cannot run setup on {}: {error}", attempt.host.name)).into(),
     };
-    let folder = attempt.host.scratch.folder().map_err(cannot)?;
-    // The script is in a file, since everybody on the host can read a command line.
-    let [script, file, log] =
-        ["setup", "environment", "setup-log"].map(|what| folder.join(format!("{what}-{}", attempt.task.job.0)));
-    let text = [setup, SETUP_CHECK, b"env -0 > \"$TITAN_SETUP_FILE\""].concat();
-    create(&script).and_then(|mut script| script.write_all(&text)).map_err(cannot)?;
-    // Stderr goes to a file and not to a pipe: processes that the setup leaves running may write there for as long as they like.
-    let stderr = create(&log).map_err(cannot)?;
-    let said = stderr.try_clone().map_err(cannot)?;
-    let mut environment = attempt.setup_environment(&file)?;
+    let scratch_dir = attempt.host.scratch.ensure_dir().map_err(to_start_error)?;
+    // Pass the script in a file, because it may contain secrets and command lines are visible to all users on the host.
+    let [script_path, env_path, stderr_path] = ["setup", "environment", "setup-log"]
+        .map(|prefix| scratch_dir.join(format!("{prefix}-{}", attempt.task.job.0)));
+    let script_contents = [setup_script, SETUP_STATUS_CHECK, b"env -0 > \"$TITAN_SETUP_FILE\""].concat();
+    create_private_file(&script_path).and_then(|mut file| file.write_all(&script_contents)).map_err(to_start_error)?;
+    // Redirect stderr to a file rather than a pipe, so that background processes can keep writing to it after the
+    // script exits.
+    let stderr = create_private_file(&stderr_path).map_err(to_start_error)?;
+    let stderr_reader = stderr.try_clone().map_err(to_start_error)?;
+    let mut environment = attempt.setup_environment(&env_path)?;
     if let Some(key) = attempt.job.spec.venv {
-        let missing =
+        let missing_venv_detail =
             ": the Python environment is not installed, because the host was unavailable when the batch started";
-        environment.set(VENV_DIRECTORY, venv::find(key, &attempt.host.name).ok_or_else(|| failure(attempt, missing))?);
+        environment.set(
+            VENV_DIR_ENV,
+            venv::find(key, &attempt.host.name).ok_or_else(|| setup_failure(attempt, missing_venv_detail))?,
+        );
     }
     if attempt.job.spec.setup_has_inputs {
-        let copy = copy_inputs(attempt)?;
-        attempt.job.spec.venv.iter().for_each(|_| environment.set(PROJECT_DIRECTORY, &copy));
-        environment.set(SETUP_DIRECTORY, copy);
+        let inputs_dir = copy_inputs(attempt)?;
+        attempt.job.spec.venv.iter().for_each(|_| environment.set(PROJECT_DIR_ENV, &inputs_dir));
+        environment.set(SETUP_DIR_ENV, inputs_dir);
     }
-    let program = program(attempt, &environment, &script, stderr).map_err(cannot)?;
-    let process = program.spawn().map_err(|error| cannot(error.into()))?;
-    let tree = Tree::new(process.pid, environment.marks(), None);
-    let overdue = watch(attempt, &process, &tree, stopped);
-    let environment = fs::read(&file).unwrap_or_default();
-    // Processes that the setup leaves running are for the tasks, and go with the agent. If there will be no tasks, they go now.
-    if overdue.is_some() || environment.is_empty() {
-        tree.end_rest(STOP_SPAN);
+    let program = build_program(attempt, &environment, &script_path, stderr).map_err(to_start_error)?;
+    let process = program.spawn().map_err(|error| to_start_error(error.into()))?;
+    let tree = TaskProcessTree::new(process.pid, environment.process_markers(), None);
+    let abort_outcome = wait_for_exit(attempt, &process, &tree, stop_pipe);
+    let env_dump = fs::read(&env_path).unwrap_or_default();
+    // Background processes of a successful script serve the tasks, and run until the agent exits. If the script did not
+    // complete, no tasks will run, so terminate them now.
+    if abort_outcome.is_some() || env_dump.is_empty() {
+        tree.terminate_leftovers(KILL_GRACE_PERIOD);
     }
-    let status = process.wait().map_err(cannot)?.status;
-    let script_name = script.to_string_lossy().into_owned();
-    [script, file, log].iter().for_each(|path| drop(fs::remove_file(path)));
-    if let Some(outcome) = overdue {
+    let status = process.wait().map_err(to_start_error)?.status;
+    let script_name = script_path.to_string_lossy().into_owned();
+    [script_path, env_path, stderr_path].iter().for_each(|path| drop(fs::remove_file(path)));
+    if let Some(outcome) = abort_outcome {
         return Err(outcome.into());
     }
-    if status.success() && environment.is_empty() {
-        return Err(failure(attempt, ": the script exited early; remove any 'exit' or 'return' from it").into());
+    if status.success() && env_dump.is_empty() {
+        return Err(setup_failure(attempt, ": the script exited early; remove any 'exit' or 'return' from it").into());
     }
-    let stderr = last_of(&said);
-    let lines: Vec<&str> = stderr.lines().rev().filter(|line| !line.trim().is_empty()).take(TOLD_LINES).collect();
-    // The script's path differs between hosts, and means nothing to the user.
-    let told = lines.into_iter().rev().collect::<Vec<_>>().join(" / ").replace(&*script_name, "setup");
+    let stderr_tail = read_tail(&stderr_reader);
+    let lines: Vec<&str> =
+        stderr_tail.lines().rev().filter(|line| !line.trim().is_empty()).take(STDERR_TAIL_LINES).collect();
+    // Hide the script's temporary path, which differs between hosts and is meaningless to the user.
+    let stderr_summary = lines.into_iter().rev().collect::<Vec<_>>().join(" / ").replace(&*script_name, "setup");
     if !status.success() {
-        let told = if told.is_empty() { "stderr was empty" } else { &told };
-        return Err(failure(attempt, &format!(" ({status}): {told}")).into());
+        let stderr_summary = if stderr_summary.is_empty() { "stderr was empty" } else { &stderr_summary };
+        return Err(setup_failure(attempt, &format!(" ({status}): {stderr_summary}")).into());
     }
-    if !told.is_empty() {
-        attempt.warn(format!("setup wrote to stderr: {told}"));
+    if !stderr_summary.is_empty() {
+        attempt.warn(format!("setup wrote to stderr: {stderr_summary}"));
     }
-    Ok(parse(&environment))
+    Ok(parse_env_dump(&env_dump))
 }
 
-/// Makes the setup's own copy of the shared inputs. It stays until the agent exits, since the environment may refer to it.
-fn copy_inputs(attempt: &Attempt) -> Result<PathBuf, Outcome> {
+/// Copies the job's shared inputs for the setup script. The copy is kept until the agent exits, because the resulting
+/// environment may refer to it.
+fn copy_inputs(attempt: &CommandAttempt) -> Result<PathBuf, AttemptOutcome> {
     let host = &attempt.host;
-    let staged = &attempt.staged;
-    let parent = host.scratch.parent_for(attempt.job.spec.project.is_some(), host.kept.key);
-    let created = parent.and_then(|parent| Workspace::create(parent.join(format!("setup-files-{}", attempt.id))));
-    let mut copy = created.map_err(|error| PlaceError::at(b"")(error).into_outcome(&host.name))?;
-    let filled = staged.shared.iter().try_for_each(|shared| copy.fill(shared, &staged.stores));
-    filled.inspect_err(|_| cache::remove(&copy.path)).map_err(|error| error.into_outcome(&host.name))?;
-    Ok(copy.path)
+    let inputs = &attempt.inputs;
+    let parent = host.scratch.root_for_task(attempt.job.spec.project.is_some(), host.retained_store.batch_key);
+    let create_result =
+        parent.and_then(|parent| TaskWorkspace::create(parent.join(format!("setup-files-{}", attempt.id))));
+    let mut workspace = create_result.map_err(|error| MaterializeError::io_at(b"")(error).into_outcome(&host.name))?;
+    let fill_result = inputs
+        .shared_inputs
+        .iter()
+        .try_for_each(|shared_inputs| workspace.sync_shared_inputs(shared_inputs, &inputs.store_dirs));
+    fill_result
+        .inspect_err(|_| cache::force_remove(&workspace.path))
+        .map_err(|error| error.into_outcome(&host.name))?;
+    Ok(workspace.path)
 }
 
-fn program<'e>(
-    attempt: &Attempt,
-    environment: &'e Environment,
-    script: &Path,
+fn build_program<'e>(
+    attempt: &CommandAttempt,
+    environment: &'e TaskEnvironment,
+    script_path: &Path,
     stderr: File,
-) -> io::Result<Program<'e>> {
-    Ok(Program {
+) -> io::Result<ProgramSpec<'e>> {
+    Ok(ProgramSpec {
         path: c"/bin/sh".into(),
-        words: vec![c"/bin/sh".into(), CString::new(script.as_os_str().as_bytes())?],
+        args: vec![c"/bin/sh".into(), CString::new(script_path.as_os_str().as_bytes())?],
         environment: environment.entries().map_err(io::Error::other)?,
-        folder: None,
+        working_dir: None,
         stdin: None,
-        writes: [Goes::Nowhere, Goes::To(stderr)],
-        open_files: attempt.host.open_files,
-        nice: 0,
-        cgroup: None,
+        outputs: [Redirect::Null, Redirect::File(stderr)],
+        open_file_limit: attempt.host.open_file_limit,
+        nice_increment: 0,
+        cgroup_procs: None,
     })
 }
 
-/// Makes a file of the setup's, for this user alone.
-fn create(path: &Path) -> io::Result<File> {
-    // A try that found no room for a process may have left this file. Its script would be run twice.
+/// Creates an empty file that only the current user can access, replacing any existing file.
+fn create_private_file(path: &Path) -> io::Result<File> {
+    // An earlier attempt that failed to spawn may have left this file behind. Appending to it would run the script
+    // twice.
     let _ = fs::remove_file(path);
     OpenOptions::new().read(true).append(true).create_new(true).mode(0o600).open(path)
 }
 
-/// Returns the end of what the setup has written to stderr.
-fn last_of(said: &File) -> String {
-    let length = said.metadata().map_or(0, |data| data.len());
-    let mut last = vec![0; length.min(SAID_BYTES) as usize];
-    let from = length.saturating_sub(SAID_BYTES);
-    let read = said.read_exact_at(&mut last, from);
-    String::from_utf8_lossy(if read.is_ok() { &last } else { &[] }).into_owned()
+/// Returns the last [`STDERR_TAIL_BYTES`] of a file.
+fn read_tail(file: &File) -> String {
+    let length = file.metadata().map_or(0, |metadata| metadata.len());
+    let mut tail = vec![0; length.min(STDERR_TAIL_BYTES) as usize];
+    let offset = length.saturating_sub(STDERR_TAIL_BYTES);
+    let read_result = file.read_exact_at(&mut tail, offset);
+    String::from_utf8_lossy(if read_result.is_ok() { &tail } else { &[] }).into_owned()
 }
 
-fn parse(environment: &[u8]) -> Inherited {
-    let variables = environment.split(|byte| *byte == 0).filter_map(|variable| {
-        let at = variable.iter().position(|byte| *byte == b'=')?;
-        let name = &variable[..at];
-        let value = &variable[at + 1..];
+/// Parses the output of `env -0`.
+fn parse_env_dump(env_dump: &[u8]) -> BaseEnvironment {
+    let variables = env_dump.split(|byte| *byte == 0).filter_map(|variable| {
+        let separator_index = variable.iter().position(|byte| *byte == b'=')?;
+        let name = &variable[..separator_index];
+        let value = &variable[separator_index + 1..];
         (name != b"_").then(|| (OsString::from_vec(name.to_vec()), OsString::from_vec(value.to_vec())))
     });
-    Inherited::new(variables)
+    BaseEnvironment::new(variables)
 }
 
 #[cfg(test)]
@@ -204,11 +236,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_try_without_room_has_left_is_not_run_again() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("setup-0");
+    fn create_private_file_replaces_leftover_script() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("setup-0");
         for _ in 0..2 {
-            create(&path).unwrap().write_all(b"cd data").unwrap();
+            create_private_file(&path).unwrap().write_all(b"cd data").unwrap();
         }
         assert_eq!(fs::read(&path).unwrap(), b"cd data");
     }

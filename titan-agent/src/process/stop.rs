@@ -1,4 +1,5 @@
-//! Tells an attempt's thread to stop its task, through a pipe that the thread can poll together with the task's output.
+//! Signals an attempt's thread to stop its task. The signal goes through a pipe, so that the thread can poll for it
+//! together with the task's output.
 
 use std::io::{self, PipeReader, PipeWriter, Write};
 use std::os::fd::AsFd;
@@ -7,70 +8,73 @@ use std::time::Duration;
 
 use titan_platform::sync::lock;
 
-use crate::poll::wait;
+use crate::poll::wait_readable;
 
-/// Order to a running attempt that isn't to be stopped at once.
+/// A reason to stop a service replica, other than cancellation.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Order {
-    /// End of a replica that nothing needs any more. It ends gently, and what it leaves counts.
-    Retire,
-    /// The replica has failed, for this reason.
-    End(String),
+pub(super) enum ReplicaStopReason {
+    /// The replica is no longer needed. It shuts down gracefully, and its outputs are collected.
+    Retired,
+    /// The replica failed a health check, with this message.
+    Unhealthy(String),
 }
 
-/// Way for the deciding thread to make an attempt's thread end the task.
+/// Lets other threads ask an attempt's thread to stop its task.
 #[derive(Default)]
-pub(super) struct Stop(Mutex<StopState>);
+pub(super) struct StopHandle(Mutex<StopHandleState>);
 
 #[derive(Default)]
-struct StopState {
-    is_stopped: bool,
-    /// Pipe for an attempt that has begun. Closing it tells the attempt's thread to stop. A byte in it tells of an order.
+struct StopHandleState {
+    is_cancelled: bool,
+    /// The write end of the stop pipe, while the attempt runs. Closing it signals cancellation. Writing a byte signals
+    /// that `replica_stop_reason` is set.
     pipe: Option<PipeWriter>,
-    /// The first order.
-    order: Option<Order>,
+    /// Only the first reason is recorded.
+    replica_stop_reason: Option<ReplicaStopReason>,
 }
 
-impl Stop {
-    /// Returns the pipe that tells the attempt's thread to stop. None: the attempt was stopped already.
-    pub(super) fn begin(&self) -> io::Result<Option<PipeReader>> {
+impl StopHandle {
+    /// Creates the stop pipe and returns its read end. Returns `None` if a stop was already requested.
+    pub(super) fn open_pipe(&self) -> io::Result<Option<PipeReader>> {
         let mut state = lock(&self.0);
-        if state.is_stopped || state.order.is_some() {
+        if state.is_cancelled || state.replica_stop_reason.is_some() {
             return Ok(None);
         }
-        let (stopped, stop) = io::pipe()?;
-        state.pipe = Some(stop);
-        Ok(Some(stopped))
+        let (reader, writer) = io::pipe()?;
+        state.pipe = Some(writer);
+        Ok(Some(reader))
     }
 
-    pub(super) fn stop(&self) {
+    pub(super) fn cancel(&self) {
         let mut state = lock(&self.0);
-        state.is_stopped = true;
+        state.is_cancelled = true;
         state.pipe = None;
     }
 
-    /// Gives an order, unless there was one before.
-    pub(super) fn order(&self, order: Order) {
+    /// Requests that the replica stop. Only the first call has an effect.
+    pub(super) fn stop_replica(&self, reason: ReplicaStopReason) {
         let mut state = lock(&self.0);
-        if state.order.is_none() {
-            state.order = Some(order);
+        if state.replica_stop_reason.is_none() {
+            state.replica_stop_reason = Some(reason);
             if let Some(pipe) = &mut state.pipe {
-                // The pipe holds a byte, whether anybody reads it or not.
+                // This write cannot block, because a single byte always fits in the pipe buffer.
                 let _ = pipe.write_all(&[0]);
             }
         }
     }
 
-    pub(super) fn ordered(&self) -> Option<Order> {
-        lock(&self.0).order.clone()
+    pub(super) fn replica_stop_reason(&self) -> Option<ReplicaStopReason> {
+        lock(&self.0).replica_stop_reason.clone()
     }
 
-    /// Closes the pipe as soon as the attempt has ended, and not only when somebody has heard of that.
-    pub(super) fn end(&self) {
+    /// Closes the pipe when the attempt finishes, to free the file descriptor without waiting for the handle to be
+    /// dropped.
+    pub(super) fn close_pipe(&self) {
         lock(&self.0).pipe = None;
     }
 }
 
-pub(super) fn is_stopped(stopped: &PipeReader) -> bool {
-    wait([Some(stopped.as_fd())], Duration::ZERO)[0]
+/// Returns true if a stop request is pending on the pipe. Does not block.
+pub(super) fn is_stopped(stop_pipe: &PipeReader) -> bool {
+    wait_readable([Some(stop_pipe.as_fd())], Duration::ZERO)[0]
 }

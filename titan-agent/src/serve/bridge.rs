@@ -1,5 +1,6 @@
-//! The process that a connection ends in, and which goes with the connection. It finds the agent, or starts one, and gives it the
-//! connection's streams.
+//! The bridge: a short-lived process that exists for the duration of one connection.
+//!
+//! It connects to the agent, starting one if necessary, and passes its own stdin and stdout to the agent.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -14,144 +15,148 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{ioctl_fionread, retry_on_intr};
 use titan_platform::executable;
 
-use super::meeting::Meeting;
-use super::{handover, surroundings};
+use super::socket::AgentSocket;
+use super::{fd_passing, host_environment};
 
-/// Word that makes a process the one that runs apart from its streams.
-pub(super) const DETACHED: &str = "detached";
-/// Longest wait until an agent is there: an earlier one may still have to end what it ran.
-const START_SPAN: Duration = Duration::from_secs(20);
-/// Time between two looks for the agent.
-const LOOK_SPAN: Duration = Duration::from_millis(20);
-/// Number of bytes that are shown from the end of an agent's log.
-const LAST_WORDS_BYTES: u64 = 8 << 10;
-/// Line that an agent prints when it can be met.
-const READY: &str = "ready";
+/// The argument that selects the detached mode, in which a process outlives the connection that started it.
+pub(super) const DETACHED_ARG: &str = "detached";
+/// How long to wait for an agent to become available. A previous agent may still be killing its tasks.
+const START_TIMEOUT: Duration = Duration::from_secs(20);
+const CONNECT_RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// How much of the end of an agent's log is printed.
+const LOG_TAIL_BYTES: u64 = 8 << 10;
+/// The line that an agent prints once it is listening on its socket.
+const READY_LINE: &str = "ready";
 
-/// Finds or starts the agent of that name, gives it this process's streams, and waits until it has done with them.
-pub(super) fn run(meeting: &Meeting) -> io::Result<ExitCode> {
-    let (agent, watcher) = reach(meeting)?;
-    let served = hand_over(meeting, agent);
-    // A process without a visible parent was started from outside its container. Process 1 there may be something like `sleep`, which
-    // would leave the orphaned watcher as a zombie forever.
+/// Connects to the agent or starts it, passes it stdin and stdout, and waits until the agent closes the connection.
+pub(super) fn run(socket: &AgentSocket) -> io::Result<ExitCode> {
+    let (agent, watcher) = connect_or_spawn(socket)?;
+    let result = pass_streams_and_wait(socket, agent);
+    // A process without a visible parent was started from outside its container. The container's PID 1 may be a program
+    // like `sleep` that never reaps orphans, so wait for the watcher here to avoid leaving a zombie.
     if let Some(mut watcher) = watcher.filter(|_| rustix::process::getppid().is_none()) {
         close_stdout();
         watcher.wait()?;
     }
-    served
+    result
 }
 
-fn hand_over(meeting: &Meeting, mut agent: UnixStream) -> io::Result<ExitCode> {
+fn pass_streams_and_wait(socket: &AgentSocket, mut agent: UnixStream) -> io::Result<ExitCode> {
     if has_hung_up(io::stdin().as_fd())? {
-        // The next titan may already talk to the agent, and streams without a reader would take its place.
+        // Another manager may already be connected to the agent. Passing dead streams would replace its connection.
         return Ok(ExitCode::SUCCESS);
     }
-    let log = meeting.open_log();
-    handover::give(&agent, io::stdin().as_fd(), io::stdout().as_fd())?;
-    // The agent says nothing here: it closes this socket when the connection is over.
-    let waited = agent.read(&mut [0]);
-    if let (Ok(_), Ok(log)) = (waited, log) {
-        tell_last_words(log);
+    let log = socket.open_log();
+    fd_passing::send_streams(&agent, io::stdin().as_fd(), io::stdout().as_fd())?;
+    // The agent never writes to this socket, so the read blocks until the agent closes the connection.
+    let wait_result = agent.read(&mut [0]);
+    if let (Ok(_), Ok(log)) = (wait_result, log) {
+        print_log_tail(log);
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns true if the other end of a stream is closed and has left nothing to read.
+/// Returns true if the peer has closed `stream` and no unread data remains.
 fn has_hung_up(stream: BorrowedFd<'_>) -> io::Result<bool> {
-    let mut polled = [PollFd::from_borrowed_fd(stream, PollFlags::IN)];
-    let now = Timespec { tv_sec: 0, tv_nsec: 0 };
-    retry_on_intr(|| poll(&mut polled, Some(&now)))?;
-    // macOS also reports the end of the stream as readable.
-    Ok(polled[0].revents().contains(PollFlags::HUP) && ioctl_fionread(stream) == Ok(0))
+    let mut poll_fds = [PollFd::from_borrowed_fd(stream, PollFlags::IN)];
+    let zero_timeout = Timespec { tv_sec: 0, tv_nsec: 0 };
+    retry_on_intr(|| poll(&mut poll_fds, Some(&zero_timeout)))?;
+    // macOS also reports EOF as readable, so check the number of pending bytes instead of `POLLIN`.
+    Ok(poll_fds[0].revents().contains(PollFlags::HUP) && ioctl_fionread(stream) == Ok(0))
 }
 
-/// Prints the end of the agent's log. The agent has closed the connection: if it has ended, it may have said why.
-fn tell_last_words(mut log: File) {
-    let length = log.metadata().map_or(0, |data| data.len());
-    let _ = log.seek(SeekFrom::Start(length.saturating_sub(LAST_WORDS_BYTES)));
-    let mut said = Vec::new();
-    if log.read_to_end(&mut said).is_ok() {
-        let _ = io::stderr().write_all(&said);
+/// Copies the end of the agent's log to stderr. If the agent has exited, the log may explain why.
+fn print_log_tail(mut log: File) {
+    let length = log.metadata().map_or(0, |metadata| metadata.len());
+    let _ = log.seek(SeekFrom::Start(length.saturating_sub(LOG_TAIL_BYTES)));
+    let mut tail = Vec::new();
+    if log.read_to_end(&mut tail).is_ok() {
+        let _ = io::stderr().write_all(&tail);
     }
 }
 
-/// Connects to the agent. Also returns its watcher, if this process has started it.
-fn reach(meeting: &Meeting) -> io::Result<(UnixStream, Option<Child>)> {
-    let deadline = Instant::now() + START_SPAN;
+/// Connects to the agent, starting it if necessary. Also returns the watcher process if this call spawned it.
+fn connect_or_spawn(socket: &AgentSocket) -> io::Result<(UnixStream, Option<Child>)> {
+    let deadline = Instant::now() + START_TIMEOUT;
     loop {
-        if let Ok(stream) = meeting.connect() {
+        if let Ok(stream) = socket.connect() {
             return Ok((stream, None));
         }
-        if let Some(watcher) = start(meeting)? {
-            return Ok((meeting.connect()?, Some(watcher)));
+        if let Some(watcher) = spawn_detached(socket)? {
+            return Ok((socket.connect()?, Some(watcher)));
         }
         if Instant::now() > deadline {
             return Err(io::Error::other("timed out waiting for the previous agent to exit"));
         }
-        thread::sleep(LOOK_SPAN);
+        thread::sleep(CONNECT_RETRY_INTERVAL);
     }
 }
 
-/// Starts an agent apart from this process, and returns its watcher. None: there is one already, or what an earlier one ran hasn't ended.
-fn start(meeting: &Meeting) -> io::Result<Option<Child>> {
-    let mut words = std::env::args_os();
-    let program = words.next().unwrap_or_else(|| "titan-agent".into());
-    let own: Vec<_> = words.collect();
-    let (first, name) = own.split_first().ok_or_else(|| io::Error::other("missing command-line arguments"))?;
-    let (mut command, end_after_logout) = lasting(&program)?;
-    command.arg(first).arg(DETACHED).args(name);
-    surroundings::prepare(&mut command, end_after_logout);
-    let log = meeting.make_log()?;
-    let mut agent = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log).spawn()?;
-    let log = meeting.open_log();
-    let mut said = String::new();
-    if let Some(stdout) = agent.stdout.take() {
-        BufReader::new(stdout).read_line(&mut said)?;
+/// Spawns a detached watcher, waits until its agent is ready, and returns the watcher process.
+///
+/// Returns `None` if another agent is already running, or if a previous agent's tasks have not exited yet.
+fn spawn_detached(socket: &AgentSocket) -> io::Result<Option<Child>> {
+    let mut argv = std::env::args_os();
+    let program = argv.next().unwrap_or_else(|| "titan-agent".into());
+    let args: Vec<_> = argv.collect();
+    let (subcommand, remaining_args) =
+        args.split_first().ok_or_else(|| io::Error::other("missing command-line arguments"))?;
+    let (mut command, logout_kill_delay) = logout_resistant_command(&program)?;
+    command.arg(subcommand).arg(DETACHED_ARG).args(remaining_args);
+    host_environment::configure_command(&mut command, logout_kill_delay);
+    let log = socket.create_log()?;
+    let mut watcher = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log).spawn()?;
+    let log = socket.open_log();
+    let mut first_line = String::new();
+    if let Some(stdout) = watcher.stdout.take() {
+        BufReader::new(stdout).read_line(&mut first_line)?;
     }
-    if said.trim() == READY {
-        return Ok(Some(agent));
+    if first_line.trim() == READY_LINE {
+        return Ok(Some(watcher));
     }
-    let status = agent.wait()?;
+    let status = watcher.wait()?;
     if status.success() {
         return Ok(None);
     }
-    log.map(tell_last_words)?;
+    log.map(print_log_tail)?;
     Err(io::Error::other(format!("the agent exited during startup ({status})")))
 }
 
-/// Returns a command that starts this program anew, under this name, so that it lives on after the user's last login if that is possible.
-/// Otherwise the time is how long after that login it ends.
-pub fn lasting(name: &OsStr) -> io::Result<(Command, Option<Duration>)> {
-    let (end_after_logout, needs_scope) = surroundings::after_logout(can_scope);
+/// Builds a command that re-executes this program as `arg0`, in a way that survives the user's last logout if possible.
+///
+/// Also returns how long after that logout the process will be killed, or `None` if it survives.
+pub fn logout_resistant_command(arg0: &OsStr) -> io::Result<(Command, Option<Duration>)> {
+    let (logout_kill_delay, needs_scope) = host_environment::logout_policy(can_create_scope);
     if !needs_scope {
-        return Ok((executable::command(Some(name))?, end_after_logout));
+        return Ok((executable::command(Some(arg0))?, logout_kill_delay));
     }
     let mut command = Command::new("systemd-run");
-    command.args(["--user", "--scope", "--quiet", "--"]).args(executable::invocation()?);
-    Ok((command, end_after_logout))
+    command.args(["--user", "--scope", "--quiet", "--"]).args(executable::command_line()?);
+    Ok((command, logout_kill_delay))
 }
 
-/// Returns true if the user's own systemd makes scopes. A process in a scope stays as long as that systemd does, and not
-/// only as long as a session.
-fn can_scope() -> bool {
-    let tried = Command::new("systemd-run")
+/// Returns true if the user's systemd instance can create scopes.
+///
+/// A process in a scope lives as long as that systemd instance, instead of being tied to a login session.
+fn can_create_scope() -> bool {
+    let probe = Command::new("systemd-run")
         .args(["--user", "--scope", "--quiet", "true"])
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .status();
-    tried.is_ok_and(|status| status.success())
+    probe.is_ok_and(|status| status.success())
 }
 
-/// Tells the bridge that has started this agent that the agent can be met, and closes the pipe to it.
-pub(super) fn say_ready() {
-    let _ = writeln!(io::stdout(), "{READY}");
+/// Notifies the bridge that started this agent that the socket is ready, and closes the pipe to the bridge.
+pub(super) fn signal_ready() {
+    let _ = writeln!(io::stdout(), "{READY_LINE}");
     let _ = io::stdout().flush();
     close_stdout();
 }
 
 fn close_stdout() {
-    if let Ok(nothing) = fs::File::options().write(true).open("/dev/null") {
-        let _ = rustix::stdio::dup2_stdout(&nothing);
+    if let Ok(dev_null) = fs::File::options().write(true).open("/dev/null") {
+        let _ = rustix::stdio::dup2_stdout(&dev_null);
     }
 }

@@ -1,4 +1,4 @@
-//! The failures that make an agent refuse a connection or exit.
+//! Errors that make the agent reject a connection or exit.
 
 use std::io;
 

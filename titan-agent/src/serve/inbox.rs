@@ -1,5 +1,7 @@
-//! Queue of bounded length for what waits for the deciding thread. Items that can wait a moment don't wake that thread by
-//! themselves, since being woken takes longer than deciding.
+//! A bounded multi-producer queue that feeds the event loop.
+//!
+//! Waking the event loop costs more than handling an event. Senders can therefore mark items as delayable, which lets
+//! the receiver collect them in batches.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -7,66 +9,81 @@ use std::time::Duration;
 
 use titan_platform::sync::lock;
 
-/// The end that takes items. Once it is dropped, nothing can be put in any more.
-pub(super) struct Inbox<T>(Arc<Shared<T>>);
+/// The receiving half of the queue. Dropping it closes the queue.
+pub(super) struct Inbox<T>(Arc<InboxShared<T>>);
 
-/// An end that puts items in.
-pub(super) struct Poster<T>(Arc<Shared<T>>);
+/// The sending half of an [`Inbox`].
+pub(super) struct InboxSender<T>(Arc<InboxShared<T>>);
 
-struct Shared<T> {
-    state: Mutex<State<T>>,
-    /// Wakes the thread that takes items.
-    arrived: Condvar,
-    /// Wakes threads that wait for room.
-    taken: Condvar,
-    most: usize,
+struct InboxShared<T> {
+    state: Mutex<InboxState<T>>,
+    /// Wakes the receiver.
+    item_available: Condvar,
+    /// Wakes senders that are blocked on a full queue.
+    space_available: Condvar,
+    capacity: usize,
 }
 
-struct State<T> {
+struct InboxState<T> {
     items: VecDeque<T>,
-    /// One of the items can't wait.
+    /// Whether the receiver must be woken without delay.
     is_urgent: bool,
-    /// The thread that takes items is asleep and has to be woken.
-    is_awaited: bool,
-    /// Number of threads that wait for room.
-    blocked: usize,
+    /// Whether the receiver is asleep and has not been notified yet.
+    receiver_needs_wakeup: bool,
+    blocked_senders: usize,
     is_closed: bool,
 }
 
 impl<T> Inbox<T> {
-    /// Makes an inbox for at most `most` items.
-    pub(super) fn new(most: usize) -> Self {
-        let state = State { items: VecDeque::new(), is_urgent: false, is_awaited: false, blocked: 0, is_closed: false };
-        Self(Arc::new(Shared { state: Mutex::new(state), arrived: Condvar::new(), taken: Condvar::new(), most }))
+    /// Creates an inbox that holds at most `capacity` items.
+    pub(super) fn new(capacity: usize) -> Self {
+        let state = InboxState {
+            items: VecDeque::new(),
+            is_urgent: false,
+            receiver_needs_wakeup: false,
+            blocked_senders: 0,
+            is_closed: false,
+        };
+        Self(Arc::new(InboxShared {
+            state: Mutex::new(state),
+            item_available: Condvar::new(),
+            space_available: Condvar::new(),
+            capacity,
+        }))
     }
 
-    pub(super) fn poster(&self) -> Poster<T> {
-        Poster(Arc::clone(&self.0))
+    pub(super) fn sender(&self) -> InboxSender<T> {
+        InboxSender(Arc::clone(&self.0))
     }
 
-    /// Takes all items that are there, after a wait of at most `patience`. Items that can wait are gathered for at most `gathering`.
-    pub(super) fn take(&self, patience: Duration, gathering: Duration) -> VecDeque<T> {
+    /// Waits up to `timeout` for items, and returns all that are queued.
+    ///
+    /// For the first `max_delay` of the wait, delayable items accumulate without waking the receiver, unless they fill
+    /// half of the queue.
+    pub(super) fn recv_batch(&self, timeout: Duration, max_delay: Duration) -> VecDeque<T> {
         let mut state = lock(&self.0.state);
-        let first = gathering.min(patience);
-        if !first.is_zero() {
-            state = self.0.sleep(state, first, |state| !state.is_urgent && state.items.len() < self.0.most / 2);
+        let batching_window = max_delay.min(timeout);
+        if !batching_window.is_zero() {
+            state = self.0.wait_while(state, batching_window, |state| {
+                !state.is_urgent && state.items.len() < self.0.capacity / 2
+            });
         }
         if state.items.is_empty() {
-            // From here on each item wakes this thread.
+            // The batching window has passed, so any item must now wake the receiver.
             state.is_urgent = true;
-            state = self.0.sleep(state, patience - first, |state| state.items.is_empty());
+            state = self.0.wait_while(state, timeout - batching_window, |state| state.items.is_empty());
         }
         state.is_urgent = false;
-        if state.blocked > 0 {
-            self.0.taken.notify_all();
+        if state.blocked_senders > 0 {
+            self.0.space_available.notify_all();
         }
         std::mem::take(&mut state.items)
     }
 
-    /// Refuses all further items.
+    /// Closes the queue, which makes all pending and future sends fail.
     pub(super) fn close(&self) {
         lock(&self.0.state).is_closed = true;
-        self.0.taken.notify_all();
+        self.0.space_available.notify_all();
     }
 }
 
@@ -76,54 +93,58 @@ impl<T> Drop for Inbox<T> {
     }
 }
 
-impl<T> Clone for Poster<T> {
+impl<T> Clone for InboxSender<T> {
     fn clone(&self) -> Self {
         Self(Arc::clone(&self.0))
     }
 }
 
-impl<T> Poster<T> {
-    /// Puts in an item that can't wait. False: nobody takes it any more.
-    pub(super) fn post(&self, item: T) -> bool {
-        self.put(item, false)
+impl<T> InboxSender<T> {
+    /// Sends an item and wakes the receiver. Blocks while the queue is full, and returns false if it is closed.
+    pub(super) fn send(&self, item: T) -> bool {
+        self.send_batched(item, false)
     }
 
-    /// Puts an item in as soon as there is room. False: nobody takes it any more.
-    pub(super) fn put(&self, item: T, can_wait: bool) -> bool {
+    /// Like [`InboxSender::send`], but if `can_delay` is set, the item may be batched with later ones.
+    pub(super) fn send_batched(&self, item: T, can_delay: bool) -> bool {
         let mut state = lock(&self.0.state);
-        while state.items.len() >= self.0.most && !state.is_closed {
-            state.blocked += 1;
-            state = self.0.taken.wait(state).unwrap_or_else(PoisonError::into_inner);
-            state.blocked -= 1;
+        while state.items.len() >= self.0.capacity && !state.is_closed {
+            state.blocked_senders += 1;
+            state = self.0.space_available.wait(state).unwrap_or_else(PoisonError::into_inner);
+            state.blocked_senders -= 1;
         }
         if state.is_closed {
             return false;
         }
         state.items.push_back(item);
-        state.is_urgent |= !can_wait;
-        let wakes = state.is_awaited && (state.is_urgent || state.items.len() >= self.0.most / 2);
-        if wakes {
-            // Waking the thread once is enough.
-            state.is_awaited = false;
-            self.0.arrived.notify_one();
+        state.is_urgent |= !can_delay;
+        let should_wake = state.receiver_needs_wakeup && (state.is_urgent || state.items.len() >= self.0.capacity / 2);
+        if should_wake {
+            // Avoid redundant notifications from later sends.
+            state.receiver_needs_wakeup = false;
+            self.0.item_available.notify_one();
         }
         true
     }
 }
 
-impl<T> Shared<T> {
-    fn sleep<'s>(
+impl<T> InboxShared<T> {
+    fn wait_while<'s>(
         &self,
-        mut state: MutexGuard<'s, State<T>>,
-        span: Duration,
-        goes_on: impl Fn(&State<T>) -> bool,
-    ) -> MutexGuard<'s, State<T>> {
-        let sleeps = |state: &mut State<T>| {
-            state.is_awaited = goes_on(state);
-            state.is_awaited
+        mut state: MutexGuard<'s, InboxState<T>>,
+        timeout: Duration,
+        condition: impl Fn(&InboxState<T>) -> bool,
+    ) -> MutexGuard<'s, InboxState<T>> {
+        let keep_waiting = |state: &mut InboxState<T>| {
+            state.receiver_needs_wakeup = condition(state);
+            state.receiver_needs_wakeup
         };
-        state = self.arrived.wait_timeout_while(state, span, sleeps).unwrap_or_else(PoisonError::into_inner).0;
-        state.is_awaited = false;
+        state = self
+            .item_available
+            .wait_timeout_while(state, timeout, keep_waiting)
+            .unwrap_or_else(PoisonError::into_inner)
+            .0;
+        state.receiver_needs_wakeup = false;
         state
     }
 }
@@ -135,56 +156,57 @@ mod tests {
 
     use super::*;
 
-    const LONG: Duration = Duration::from_secs(60);
-    const MOMENT: Duration = Duration::from_millis(30);
+    const LONG_TIMEOUT: Duration = Duration::from_secs(60);
+    const SHORT_DELAY: Duration = Duration::from_millis(30);
+    const CAN_DELAY: bool = true;
 
     #[test]
-    fn what_can_wait_is_taken_after_a_moment() {
+    fn delayable_items_are_batched_for_max_delay() {
         let inbox = Inbox::new(100);
-        let begun = Instant::now();
-        assert!(inbox.poster().put(1, true) && inbox.poster().put(2, true));
-        assert_eq!(inbox.take(LONG, MOMENT), [1, 2]);
-        assert!(begun.elapsed() >= MOMENT);
+        let started = Instant::now();
+        assert!(inbox.sender().send_batched(1, CAN_DELAY) && inbox.sender().send_batched(2, CAN_DELAY));
+        assert_eq!(inbox.recv_batch(LONG_TIMEOUT, SHORT_DELAY), [1, 2]);
+        assert!(started.elapsed() >= SHORT_DELAY);
     }
 
     #[test]
-    fn what_can_not_wait_is_taken_at_once_and_after_all_before_it() {
+    fn urgent_item_flushes_batch_in_order() {
         let inbox = Inbox::new(100);
-        let poster = inbox.poster();
-        let both = thread::spawn(move || poster.put(1, true) && poster.post(2));
-        let mut taken = Vec::new();
-        while taken.len() < 2 {
-            taken.extend(inbox.take(LONG, LONG));
+        let sender = inbox.sender();
+        let producer = thread::spawn(move || sender.send_batched(1, CAN_DELAY) && sender.send(2));
+        let mut received = Vec::new();
+        while received.len() < 2 {
+            received.extend(inbox.recv_batch(LONG_TIMEOUT, LONG_TIMEOUT));
         }
-        assert_eq!(taken, [1, 2]);
-        assert!(both.join().unwrap());
+        assert_eq!(received, [1, 2]);
+        assert!(producer.join().unwrap());
     }
 
     #[test]
-    fn nothing_waits_while_nothing_is_gathered() {
+    fn delayable_item_wakes_receiver_after_batching_window() {
         let inbox = Inbox::new(100);
-        let poster = inbox.poster();
-        let begun = Instant::now();
-        let one = thread::spawn(move || {
-            thread::sleep(MOMENT);
-            poster.put(1, true)
+        let sender = inbox.sender();
+        let started = Instant::now();
+        let producer = thread::spawn(move || {
+            thread::sleep(SHORT_DELAY);
+            sender.send_batched(1, CAN_DELAY)
         });
-        assert_eq!(inbox.take(LONG, Duration::from_millis(1)), [1]);
-        assert!(begun.elapsed() < LONG / 2);
-        assert!(one.join().unwrap());
+        assert_eq!(inbox.recv_batch(LONG_TIMEOUT, Duration::from_millis(1)), [1]);
+        assert!(started.elapsed() < LONG_TIMEOUT / 2);
+        assert!(producer.join().unwrap());
     }
 
     #[test]
-    fn who_finds_it_full_waits_and_hears_of_its_end() {
+    fn blocked_sender_wakes_when_inbox_is_dropped() {
         let inbox = Inbox::new(2);
-        let poster = inbox.poster();
-        let three = thread::spawn(move || (0..4).map(|number| poster.post(number)).collect::<Vec<_>>());
-        let mut taken = 0;
-        while taken < 2 {
-            taken += inbox.take(LONG, Duration::ZERO).len();
+        let sender = inbox.sender();
+        let producer = thread::spawn(move || (0..4).map(|number| sender.send(number)).collect::<Vec<_>>());
+        let mut received_count = 0;
+        while received_count < 2 {
+            received_count += inbox.recv_batch(LONG_TIMEOUT, Duration::ZERO).len();
         }
         drop(inbox);
-        let posted = three.join().unwrap();
-        assert!(posted[0] && posted[1], "{posted:?}");
+        let send_results = producer.join().unwrap();
+        assert!(send_results[0] && send_results[1], "{send_results:?}");
     }
 }

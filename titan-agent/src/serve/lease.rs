@@ -1,95 +1,108 @@
-//! The lease as the watcher holds it. The agent tells the watcher each time that it begins anew. If nothing is told until it is over, the
-//! watcher ends the agent, which then stands still or hangs and can't end itself. The clock counts the time that the machine sleeps.
+//! Lets the watcher enforce the agent's lease.
+//!
+//! The agent reports each renewal over a pipe, and normally exits on its own when the lease expires. If it is stopped
+//! or hung and fails to do so, the watcher kills it. The lease's clock keeps running while the machine is suspended.
 
 use std::io::{self, PipeReader, PipeWriter, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::time::Duration;
 
 use rustix::io::{FdFlags, fcntl_setfd, ioctl_fionbio};
-use titan_platform::machine::since_boot;
+use titan_platform::machine::uptime;
 
 use crate::core::INITIAL_LEASE;
-use crate::poll::wait;
-use crate::variables;
+use crate::env_vars;
+use crate::poll::wait_readable;
 
-/// Time after its lease in which the agent can end by itself.
-const GRACE: Duration = Duration::from_secs(2);
-/// Maximum time between two checks of the clock. The timeout of `poll` does not count the time that the machine sleeps.
+/// How long the agent has to exit on its own after its lease expires.
+const GRACE_PERIOD: Duration = Duration::from_secs(2);
+/// Maximum time between two clock checks. The timeout of `poll` does not advance while the machine is suspended.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Size of a message, in bytes. It holds the lease in ms from now on, 0 if there is none.
+/// Size of a message: the remaining lease in milliseconds as a little-endian `u64`, or 0 if the lease never expires.
 const MESSAGE_BYTES: usize = 8;
 
-/// The agent's end of the pipe.
+/// The agent's end of the lease pipe.
 #[derive(Debug)]
-pub(super) struct Teller {
+pub(super) struct LeaseReporter {
     pipe: PipeWriter,
 }
 
-impl Teller {
-    /// Opens the end that the watcher has given to this process.
-    pub(super) fn inherited() -> Option<Self> {
-        let number = std::env::var(variables::LEASE).ok()?.parse().ok()?;
-        titan_platform::descriptors::duplicate(number).ok().map(|pipe| Self { pipe: pipe.into() })
+impl LeaseReporter {
+    /// Opens the descriptor that was inherited from the watcher.
+    pub(super) fn from_env() -> Option<Self> {
+        let fd = std::env::var(env_vars::LEASE_FD).ok()?.parse().ok()?;
+        titan_platform::descriptors::duplicate(fd).ok().map(|pipe| Self { pipe: pipe.into() })
     }
 
-    /// Tells the watcher what is left of the lease; None: there is none.
-    pub(super) fn tell(&mut self, left: Option<Duration>) {
-        let ms = left.map_or(0, |left| u64::try_from(left.as_millis()).unwrap_or(u64::MAX).max(1));
-        // A message may be lost if the pipe is full: it holds enough of them then.
-        let _ = self.pipe.write(&ms.to_le_bytes());
+    /// Reports the remaining lease duration to the watcher, or `None` if the lease never expires.
+    pub(super) fn report(&mut self, remaining: Option<Duration>) {
+        let remaining_ms =
+            remaining.map_or(0, |remaining| u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX).max(1));
+        // The pipe is non-blocking. If it is full, drop the message: the watcher still has earlier renewals to read.
+        let _ = self.pipe.write(&remaining_ms.to_le_bytes());
     }
 }
 
-/// The watcher's end of the pipe, with the clock of the lease.
+/// The watcher's end of the lease pipe, which tracks when the lease expires.
 #[derive(Debug)]
-pub(super) struct Holder {
-    /// The pipe. None: the agent has closed its end.
+pub(super) struct LeaseMonitor {
+    /// `None` once the agent has closed its end.
     pipe: Option<PipeReader>,
-    /// The end of the lease and its grace period, as time since the boot.
+    /// The system uptime at which the lease and its grace period expire.
     deadline: Option<Duration>,
 }
 
-impl Holder {
-    /// Makes both ends. The agent inherits the second.
+impl LeaseMonitor {
+    /// Creates the monitor and the write end of its pipe, which the agent inherits.
     pub(super) fn new() -> io::Result<(Self, PipeWriter)> {
-        let (pipe, told) = io::pipe()?;
-        fcntl_setfd(&told, FdFlags::empty())?;
-        // The agent must never wait for the watcher.
-        ioctl_fionbio(&told, true)?;
-        let mut holder = Self { pipe: Some(pipe), deadline: None };
-        holder.set(INITIAL_LEASE);
-        Ok((holder, told))
+        let (pipe, writer) = io::pipe()?;
+        fcntl_setfd(&writer, FdFlags::empty())?;
+        // The agent must never block on the watcher.
+        ioctl_fionbio(&writer, true)?;
+        let mut monitor = Self { pipe: Some(pipe), deadline: None };
+        monitor.renew(INITIAL_LEASE);
+        Ok((monitor, writer))
     }
 
-    /// Waits until the agent has ended or its lease is over. True: the lease is over, or the `lifeline` is broken.
-    pub(super) fn wait(&mut self, agent: BorrowedFd<'_>, lifeline: Option<BorrowedFd<'_>>) -> io::Result<bool> {
+    /// Blocks until the agent exits or has to be killed.
+    ///
+    /// Returns true if the lease expired or the `lifeline` pipe was closed, and false if the agent exited.
+    pub(super) fn wait_for_expiry(
+        &mut self,
+        agent_exit_fd: BorrowedFd<'_>,
+        lifeline: Option<BorrowedFd<'_>>,
+    ) -> io::Result<bool> {
         loop {
-            // The clock is read before the pipe, since this process may have been stopped while the agent renewed the lease.
-            let left = self.deadline.map_or(CHECK_INTERVAL, |deadline| deadline.saturating_sub(since_boot()));
-            match wait([Some(agent), self.pipe.as_ref().map(AsFd::as_fd), lifeline], left.min(CHECK_INTERVAL)) {
+            // Read the clock before polling the pipe. Otherwise, a renewal that arrived while this process was stopped
+            // could be missed.
+            let remaining = self.deadline.map_or(CHECK_INTERVAL, |deadline| deadline.saturating_sub(uptime()));
+            match wait_readable(
+                [Some(agent_exit_fd), self.pipe.as_ref().map(AsFd::as_fd), lifeline],
+                remaining.min(CHECK_INTERVAL),
+            ) {
                 [true, ..] => return Ok(false),
                 [.., true] => return Ok(true),
-                [_, true, _] => self.hear()?,
-                _ if left.is_zero() => return Ok(true),
+                [_, true, _] => self.read_renewals()?,
+                _ if remaining.is_zero() => return Ok(true),
                 _ => {}
             }
         }
     }
 
-    fn hear(&mut self) -> io::Result<()> {
+    fn read_renewals(&mut self) -> io::Result<()> {
         let Some(pipe) = &mut self.pipe else { return Ok(()) };
         let mut messages = [0; MESSAGE_BYTES * 64];
         let length = pipe.read(&mut messages)?;
-        let last = messages[..length].chunks_exact(MESSAGE_BYTES).next_back();
-        match last.and_then(|message| message.try_into().ok()).map(u64::from_le_bytes) {
-            Some(ms) => self.set(Duration::from_millis(ms)),
+        let last_message = messages[..length].chunks_exact(MESSAGE_BYTES).next_back();
+        match last_message.and_then(|message| message.try_into().ok()).map(u64::from_le_bytes) {
+            Some(remaining_ms) => self.renew(Duration::from_millis(remaining_ms)),
             None => self.pipe = None,
         }
         Ok(())
     }
 
-    fn set(&mut self, lease: Duration) {
-        self.deadline = (!lease.is_zero()).then(|| since_boot().saturating_add(lease).saturating_add(GRACE));
+    fn renew(&mut self, lease: Duration) {
+        self.deadline = (!lease.is_zero()).then(|| uptime().saturating_add(lease).saturating_add(GRACE_PERIOD));
     }
 }
 
@@ -101,25 +114,26 @@ mod tests {
 
     use super::*;
 
-    fn told(left: Option<Duration>) -> bool {
-        let (mut holder, told) = Holder::new().unwrap();
+    /// Reports a long lease followed by `remaining`, and returns whether the monitor sees the lease expire.
+    fn expires_after_reporting(remaining: Option<Duration>) -> bool {
+        let (mut monitor, writer) = LeaseMonitor::new().unwrap();
         let mut agent = Command::new("sleep").arg("30").stdin(Stdio::null()).spawn().unwrap();
-        let exited = titan_platform::exits::of_child(Pid::from_child(&agent)).unwrap();
-        let mut teller = Teller { pipe: told };
-        teller.tell(Some(Duration::from_secs(600)));
-        teller.tell(left);
-        if left.is_none() {
+        let exit_fd = titan_platform::child_exit::pollable_fd(Pid::from_child(&agent)).unwrap();
+        let mut reporter = LeaseReporter { pipe: writer };
+        reporter.report(Some(Duration::from_secs(600)));
+        reporter.report(remaining);
+        if remaining.is_none() {
             agent.kill().unwrap();
         }
-        let is_over = holder.wait(exited.as_fd(), None).unwrap();
+        let has_expired = monitor.wait_for_expiry(exit_fd.as_fd(), None).unwrap();
         let _ = agent.kill();
         agent.wait().unwrap();
-        is_over
+        has_expired
     }
 
     #[test]
-    fn the_last_lease_that_was_told_is_the_one_that_ends() {
-        assert!(told(Some(Duration::ZERO)));
-        assert!(!told(None), "the agent has ended, and no lease");
+    fn latest_report_determines_expiry() {
+        assert!(expires_after_reporting(Some(Duration::ZERO)));
+        assert!(!expires_after_reporting(None), "an unlimited lease does not expire");
     }
 }

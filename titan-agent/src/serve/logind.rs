@@ -1,5 +1,6 @@
-//! Finds out what becomes of a user's processes when the user's last login ends. Systemd's logind decides that:
-//! logind.conf(5), loginctl(1).
+//! Reads the systemd-logind configuration to predict whether a user's processes are killed after the last logout.
+//!
+//! See logind.conf(5) and loginctl(1).
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,121 +8,134 @@ use std::time::Duration;
 
 use titan_collections::SortedMap;
 
-/// Folders where its configuration may be, below the root folder. The first one counts.
-const FOLDERS: [&str; 5] = ["etc/systemd", "run/systemd", "usr/local/lib/systemd", "usr/lib/systemd", "lib/systemd"];
-/// Section of the configuration that counts.
-const SECTION: &str = "[Login]";
+/// The directories that may contain logind's configuration, relative to the root and in order of precedence.
+const CONFIG_DIRS: [&str; 5] =
+    ["etc/systemd", "run/systemd", "usr/local/lib/systemd", "usr/lib/systemd", "lib/systemd"];
+const LOGIN_SECTION: &str = "[Login]";
 
-/// Settings of logind, with systemd's defaults as every distribution has them.
+/// The logind settings that affect processes at logout. The defaults match those that distributions ship.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Settings {
-    kills: bool,
-    /// Users whose processes are killed. Empty: everybody's, if anybody's are killed at all.
-    kills_only: Vec<String>,
-    spares: Vec<String>,
-    /// Time for which a user's own systemd stays after the last login. None: for ever.
-    stop_delay: Option<Duration>,
+pub(super) struct LogindConfig {
+    kill_user_processes: bool,
+    /// If non-empty, only these users' processes are killed, regardless of `kill_user_processes`.
+    kill_only_users: Vec<String>,
+    kill_exclude_users: Vec<String>,
+    /// How long the user's systemd instance keeps running after the last logout. `None` means forever.
+    user_stop_delay: Option<Duration>,
 }
 
-impl Default for Settings {
+impl Default for LogindConfig {
     fn default() -> Self {
-        let kills_only = Vec::new();
-        let spares = vec!["root".to_owned()];
-        Self { kills: false, kills_only, spares, stop_delay: Some(Duration::from_secs(10)) }
+        let kill_only_users = Vec::new();
+        let kill_exclude_users = vec!["root".to_owned()];
+        Self {
+            kill_user_processes: false,
+            kill_only_users,
+            kill_exclude_users,
+            user_stop_delay: Some(Duration::from_secs(10)),
+        }
     }
 }
 
-impl Settings {
-    /// Reads the settings of the machine that has this root folder.
-    pub(super) fn of_machine(root: &Path) -> Self {
-        let texts: Vec<String> = files(root).iter().filter_map(|file| fs::read_to_string(file).ok()).collect();
-        Self::read(texts.iter().map(String::as_str))
+impl LogindConfig {
+    /// Loads the configuration from the file system that is rooted at `root`.
+    pub(super) fn load(root: &Path) -> Self {
+        let file_contents: Vec<String> =
+            config_files(root).iter().filter_map(|file| fs::read_to_string(file).ok()).collect();
+        Self::parse(file_contents.iter().map(String::as_str))
     }
 
-    /// Reads the settings that these files make together, in their order.
-    pub(super) fn read<'a>(texts: impl IntoIterator<Item = &'a str>) -> Self {
-        let mut settings = Self::default();
-        // Listed users are added to those listed before, but not to the default.
-        let mut spares = None;
-        for text in texts {
-            for (name, value) in assignments(text) {
+    /// Parses the contents of configuration files. Later files override earlier ones.
+    pub(super) fn parse<'a>(file_contents: impl IntoIterator<Item = &'a str>) -> Self {
+        let mut config = Self::default();
+        // `KillExcludeUsers` assignments accumulate, but the first one replaces the default.
+        let mut kill_exclude_users = None;
+        for text in file_contents {
+            for (name, value) in parse_assignments(text) {
                 match name.as_str() {
-                    "KillUserProcesses" => settings.kills = boolean(&value).unwrap_or(settings.kills),
-                    "KillOnlyUsers" => add(&mut settings.kills_only, &value),
-                    "KillExcludeUsers" => add(spares.get_or_insert_default(), &value),
-                    "UserStopDelaySec" => settings.stop_delay = span(&value).unwrap_or(settings.stop_delay),
+                    "KillUserProcesses" => {
+                        config.kill_user_processes = parse_bool(&value).unwrap_or(config.kill_user_processes);
+                    }
+                    "KillOnlyUsers" => extend_user_list(&mut config.kill_only_users, &value),
+                    "KillExcludeUsers" => extend_user_list(kill_exclude_users.get_or_insert_default(), &value),
+                    "UserStopDelaySec" => {
+                        config.user_stop_delay = parse_timespan(&value).unwrap_or(config.user_stop_delay);
+                    }
                     _ => {}
                 }
             }
         }
-        settings.spares = spares.unwrap_or(settings.spares);
-        settings
+        config.kill_exclude_users = kill_exclude_users.unwrap_or(config.kill_exclude_users);
+        config
     }
 
-    /// Returns true if what that user leaves running in a session is ended with it.
-    pub(super) fn kills(&self, user: &str) -> bool {
-        let has = |users: &[String]| users.iter().any(|name| name == user);
-        match has(&self.spares) {
+    /// Returns true if logind kills the processes of `user` when their session ends.
+    pub(super) fn kills_processes_of(&self, user: &str) -> bool {
+        let contains_user = |users: &[String]| users.iter().any(|name| name == user);
+        match contains_user(&self.kill_exclude_users) {
             true => false,
-            false if self.kills_only.is_empty() => self.kills,
-            false => has(&self.kills_only),
+            false if self.kill_only_users.is_empty() => self.kill_user_processes,
+            false => contains_user(&self.kill_only_users),
         }
     }
 
-    /// Returns how long after the end of a user's last login an agent ends. The agent runs in a session, or with `has_scope` in a scope
-    /// of the user's own systemd. None: it doesn't end.
-    pub(super) fn end_after_logout(&self, user: &str, lingers: bool, has_scope: bool) -> Option<Duration> {
+    /// Returns how long after the user's last logout an agent is killed, or `None` if it survives.
+    ///
+    /// `has_scope` is true if the agent runs in a scope of the user's systemd instance instead of in a login session.
+    pub(super) fn logout_kill_delay(&self, user: &str, is_lingering: bool, has_scope: bool) -> Option<Duration> {
         match has_scope {
-            _ if !self.kills(user) => None,
+            _ if !self.kills_processes_of(user) => None,
             false => Some(Duration::ZERO),
-            true => self.stop_delay.filter(|_| !lingers),
+            true => self.user_stop_delay.filter(|_| !is_lingering),
         }
     }
 }
 
-/// Returns true if the user's own systemd stays whoever is logged in.
-pub(super) fn lingers(root: &Path, user: &str) -> bool {
+/// Returns true if lingering is enabled for `user`, which keeps their systemd instance running after logout.
+pub(super) fn is_lingering(root: &Path, user: &str) -> bool {
     !user.is_empty() && !user.contains('/') && root.join("var/lib/systemd/linger").join(user).exists()
 }
 
-/// Lists the main file, then the files that are dropped in beside it, sorted by name. Of several with one name, the first folder's counts.
-fn files(root: &Path) -> Vec<PathBuf> {
-    let folders = || FOLDERS.iter().map(|folder| root.join(folder));
-    let main = folders().map(|folder| folder.join("logind.conf")).find(|file| file.exists());
-    let mut dropped = SortedMap::new();
-    for folder in folders() {
-        for entry in fs::read_dir(folder.join("logind.conf.d")).into_iter().flatten().flatten() {
+/// Lists the main configuration file, followed by the drop-in files sorted by name.
+///
+/// If several files have the same name, only the one from the directory with the highest precedence is used.
+fn config_files(root: &Path) -> Vec<PathBuf> {
+    let dirs = || CONFIG_DIRS.iter().map(|dir| root.join(dir));
+    let main_file = dirs().map(|dir| dir.join("logind.conf")).find(|file| file.exists());
+    let mut drop_ins = SortedMap::new();
+    for dir in dirs() {
+        for entry in fs::read_dir(dir.join("logind.conf.d")).into_iter().flatten().flatten() {
             let path = entry.path();
             if path.extension().is_some_and(|extension| extension == "conf") {
-                dropped.entry(entry.file_name()).or_insert(path);
+                drop_ins.entry(entry.file_name()).or_insert(path);
             }
         }
     }
-    main.into_iter().chain(dropped.into_values()).collect()
+    main_file.into_iter().chain(drop_ins.into_values()).collect()
 }
 
-/// Returns the assignments of the section, in order. A line that ends in a backslash goes on in the next.
-fn assignments(text: &str) -> Vec<(String, String)> {
-    let mut found = Vec::new();
-    let mut is_ours = false;
-    let mut line = String::new();
-    for part in text.lines().map(str::trim).filter(|part| !part.starts_with(['#', ';'])) {
-        if let Some(part) = part.strip_suffix('\\') {
-            line.push_str(part);
-            line.push(' ');
+/// Returns the assignments in the `[Login]` section, in order. A trailing backslash continues a line.
+fn parse_assignments(text: &str) -> Vec<(String, String)> {
+    let mut assignments = Vec::new();
+    let mut in_login_section = false;
+    let mut continuation = String::new();
+    for line in text.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';'])) {
+        if let Some(line) = line.strip_suffix('\\') {
+            continuation.push_str(line);
+            continuation.push(' ');
             continue;
         }
-        let whole = std::mem::take(&mut line) + part;
-        if whole.starts_with('[') {
-            is_ours = whole == SECTION;
-        } else if let Some((name, value)) = whole.split_once('=').filter(|_| is_ours) {
-            found.push((name.trim().to_owned(), value.trim().to_owned()));
+        let logical_line = std::mem::take(&mut continuation) + line;
+        if logical_line.starts_with('[') {
+            in_login_section = logical_line == LOGIN_SECTION;
+        } else if let Some((name, value)) = logical_line.split_once('=').filter(|_| in_login_section) {
+            assignments.push((name.trim().to_owned(), value.trim().to_owned()));
         }
     }
-    found
+    assignments
 }
 
-fn boolean(text: &str) -> Option<bool> {
+fn parse_bool(text: &str) -> Option<bool> {
     match text.to_ascii_lowercase().as_str() {
         "1" | "yes" | "y" | "true" | "t" | "on" => Some(true),
         "0" | "no" | "n" | "false" | "f" | "off" => Some(false),
@@ -129,33 +143,35 @@ fn boolean(text: &str) -> Option<bool> {
     }
 }
 
-/// Adds users to a list. An empty text empties it.
-fn add(users: &mut Vec<String>, text: &str) {
+/// Appends whitespace-separated user names to a list. An empty value resets the list.
+fn extend_user_list(users: &mut Vec<String>, text: &str) {
     if text.is_empty() {
         users.clear();
     }
     users.extend(text.split_whitespace().map(|user| user.trim_matches(['"', '\'']).to_owned()));
 }
 
-/// Reads a time as systemd.time(7) writes it: `90`, `1min 30s`, `infinity`. The outer None: the text is no time. The inner None: for ever.
-fn span(text: &str) -> Option<Option<Duration>> {
+/// Parses a systemd.time(7) time span, such as `90` or `1min 30s`.
+///
+/// Returns `Some(None)` for `infinity`, and `None` if the text is invalid.
+fn parse_timespan(text: &str) -> Option<Option<Duration>> {
     if text == "infinity" {
         return Some(None);
     }
     let mut rest = text.trim();
     let mut seconds = 0.0;
     while !rest.is_empty() {
-        let number = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
-        let (count, after) = rest.split_at(number);
-        let after = after.trim_start();
-        let unit = after.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(after.len());
-        seconds += count.parse::<f64>().ok()? * seconds_of(&after[..unit])?;
-        rest = after[unit..].trim_start();
+        let number_len = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
+        let (number, suffix) = rest.split_at(number_len);
+        let suffix = suffix.trim_start();
+        let unit_len = suffix.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(suffix.len());
+        seconds += number.parse::<f64>().ok()? * unit_seconds(&suffix[..unit_len])?;
+        rest = suffix[unit_len..].trim_start();
     }
     Duration::try_from_secs_f64(seconds).ok().filter(|_| !text.is_empty()).map(Some)
 }
 
-fn seconds_of(unit: &str) -> Option<f64> {
+fn unit_seconds(unit: &str) -> Option<f64> {
     Some(match unit {
         "us" | "usec" => 1e-6,
         "ms" | "msec" => 1e-3,
@@ -172,84 +188,114 @@ fn seconds_of(unit: &str) -> Option<f64> {
 mod tests {
     use super::*;
 
-    fn one(text: &str) -> Settings {
-        Settings::read([text])
+    fn parse_file(text: &str) -> LogindConfig {
+        LogindConfig::parse([text])
     }
 
     #[test]
-    fn nobody_is_killed_by_default_and_comments_say_nothing() {
-        let default = one("[Login]\n#KillUserProcesses=yes\n; KillUserProcesses=yes\n");
-        assert_eq!(default, Settings::default());
-        assert!(!default.kills("ann"));
-        assert!(!one("[Manager]\nKillUserProcesses=yes\n").kills("ann"), "another section");
-        assert!(!one("KillUserProcesses=yes\n[Login]\n").kills("ann"), "no section");
+    fn comments_and_other_sections_are_ignored() {
+        let default_config = parse_file("[Login]\n#KillUserProcesses=yes\n; KillUserProcesses=yes\n");
+        assert_eq!(default_config, LogindConfig::default());
+        assert!(!default_config.kills_processes_of("ann"));
+        assert!(!parse_file("[Manager]\nKillUserProcesses=yes\n").kills_processes_of("ann"), "another section");
+        assert!(!parse_file("KillUserProcesses=yes\n[Login]\n").kills_processes_of("ann"), "no section");
     }
 
     #[test]
-    fn each_spelling_of_a_boolean_counts_and_anything_else_does_not() {
+    fn boolean_spellings_are_accepted_and_invalid_values_ignored() {
         for yes in ["yes", "YES", "y", "true", "T", "on", "1"] {
-            assert!(one(&format!("[Login]\n  KillUserProcesses = {yes}  \n")).kills("ann"), "{yes}");
+            assert!(
+                parse_file(&format!("[Login]\n  KillUserProcesses = {yes}  \n")).kills_processes_of("ann"),
+                "{yes}"
+            );
         }
-        let then = |value: &str| one(&format!("[Login]\nKillUserProcesses=yes\nKillUserProcesses={value}\n"));
+        let override_yes_with =
+            |value: &str| parse_file(&format!("[Login]\nKillUserProcesses=yes\nKillUserProcesses={value}\n"));
         for no in ["no", "N", "false", "f", "Off", "0"] {
-            assert!(!then(no).kills("ann"), "{no}");
+            assert!(!override_yes_with(no).kills_processes_of("ann"), "{no}");
         }
-        assert!(then("maybe").kills("ann") && then("").kills("ann"), "what can't be read changes nothing");
+        assert!(
+            override_yes_with("maybe").kills_processes_of("ann") && override_yes_with("").kills_processes_of("ann"),
+            "invalid values are ignored"
+        );
     }
 
     #[test]
-    fn users_may_be_spared_or_singled_out() {
-        let all = one("[Login]\nKillUserProcesses=1\n");
-        assert!(all.kills("ann") && !all.kills("root"));
-        let spared = one("[Login]\nKillUserProcesses=1\nKillExcludeUsers=\"ann\" \\\n  bob\nKillExcludeUsers=eve\n");
-        assert!(!spared.kills("ann") && !spared.kills("bob") && !spared.kills("eve") && spared.kills("root"));
-        assert!(one("[Login]\nKillUserProcesses=1\nKillExcludeUsers=\n").kills("root"));
-        let only = one("[Login]\nKillOnlyUsers=ann\n");
-        assert!(only.kills("ann") && !only.kills("bob"), "whatever KillUserProcesses says");
+    fn user_lists_override_kill_user_processes() {
+        let kill_all = parse_file("[Login]\nKillUserProcesses=1\n");
+        assert!(kill_all.kills_processes_of("ann") && !kill_all.kills_processes_of("root"));
+        let with_exclusions =
+            parse_file("[Login]\nKillUserProcesses=1\nKillExcludeUsers=\"ann\" \\\n  bob\nKillExcludeUsers=eve\n");
+        assert!(
+            !with_exclusions.kills_processes_of("ann")
+                && !with_exclusions.kills_processes_of("bob")
+                && !with_exclusions.kills_processes_of("eve")
+                && with_exclusions.kills_processes_of("root")
+        );
+        assert!(parse_file("[Login]\nKillUserProcesses=1\nKillExcludeUsers=\n").kills_processes_of("root"));
+        let only_ann = parse_file("[Login]\nKillOnlyUsers=ann\n");
+        assert!(
+            only_ann.kills_processes_of("ann") && !only_ann.kills_processes_of("bob"),
+            "KillOnlyUsers overrides KillUserProcesses"
+        );
     }
 
     #[test]
-    fn times_are_read_as_systemd_writes_them() {
-        let seconds = |text: &str| one(&format!("[Login]\nUserStopDelaySec={text}\n")).stop_delay.map(|s| s.as_secs());
-        assert_eq!(["0", "90", "1min 30s", "2h", "1.5 min"].map(seconds), [0, 90, 90, 7_200, 90].map(Some));
-        assert_eq!(seconds("infinity"), None);
-        assert_eq!(["soon", "", "-1"].map(seconds), [Some(10); 3]);
+    fn stop_delay_is_parsed_as_systemd_timespan() {
+        let stop_delay_secs = |text: &str| {
+            parse_file(&format!("[Login]\nUserStopDelaySec={text}\n")).user_stop_delay.map(|delay| delay.as_secs())
+        };
+        assert_eq!(["0", "90", "1min 30s", "2h", "1.5 min"].map(stop_delay_secs), [0, 90, 90, 7_200, 90].map(Some));
+        assert_eq!(stop_delay_secs("infinity"), None);
+        assert_eq!(["soon", "", "-1"].map(stop_delay_secs), [Some(10); 3]);
     }
 
     #[test]
-    fn an_agent_ends_with_the_last_login_unless_something_keeps_it() {
-        let kills = one("[Login]\nKillUserProcesses=yes\nUserStopDelaySec=30\n");
-        assert_eq!(kills.end_after_logout("ann", false, false), Some(Duration::ZERO));
-        assert_eq!(kills.end_after_logout("ann", false, true), Some(Duration::from_secs(30)));
-        assert_eq!(kills.end_after_logout("ann", true, true), None);
-        assert_eq!(kills.end_after_logout("ann", true, false), Some(Duration::ZERO), "lingering keeps no session");
-        assert_eq!(Settings::default().end_after_logout("ann", false, false), None);
+    fn logout_kill_delay_depends_on_scope_and_lingering() {
+        const LINGERING: bool = true;
+        const NOT_LINGERING: bool = false;
+        const IN_SCOPE: bool = true;
+        const IN_SESSION: bool = false;
+        let config = parse_file("[Login]\nKillUserProcesses=yes\nUserStopDelaySec=30\n");
+        assert_eq!(config.logout_kill_delay("ann", NOT_LINGERING, IN_SESSION), Some(Duration::ZERO));
+        assert_eq!(config.logout_kill_delay("ann", NOT_LINGERING, IN_SCOPE), Some(Duration::from_secs(30)));
+        assert_eq!(config.logout_kill_delay("ann", LINGERING, IN_SCOPE), None);
+        assert_eq!(
+            config.logout_kill_delay("ann", LINGERING, IN_SESSION),
+            Some(Duration::ZERO),
+            "lingering does not preserve a session"
+        );
+        assert_eq!(LogindConfig::default().logout_kill_delay("ann", NOT_LINGERING, IN_SESSION), None);
     }
 
     #[test]
-    fn what_is_dropped_in_comes_after_the_main_file_and_etc_before_lib() {
+    fn config_files_follow_systemd_precedence() {
         let root = tempfile::tempdir().unwrap();
-        let write = |file: &str, kills: &str| {
+        let write_config = |file: &str, value: &str| {
             let file = root.path().join(file);
             fs::create_dir_all(file.parent().unwrap()).unwrap();
-            fs::write(file, format!("[Login]\nKillUserProcesses={kills}\n")).unwrap();
+            fs::write(file, format!("[Login]\nKillUserProcesses={value}\n")).unwrap();
         };
-        let kills = || Settings::of_machine(root.path()).kills("ann");
-        assert!(!kills());
-        write("usr/lib/systemd/logind.conf", "yes");
-        assert!(kills());
-        write("etc/systemd/logind.conf", "no");
-        assert!(!kills(), "only one main file counts");
-        write("usr/lib/systemd/logind.conf.d/50-site.conf", "yes");
-        assert!(kills());
-        write("etc/systemd/logind.conf.d/10-early.conf", "no");
-        assert!(kills(), "by name, not by folder");
-        write("run/systemd/logind.conf.d/50-site.conf", "no");
-        assert!(!kills(), "the same name in a folder that comes first");
-        write("etc/systemd/logind.conf.d/90-late.conf.bak", "yes");
-        assert!(!kills());
-        assert!(!lingers(root.path(), "ann"));
-        write("var/lib/systemd/linger/ann", "");
-        assert!(lingers(root.path(), "ann") && !lingers(root.path(), "") && !lingers(root.path(), "../linger/ann"));
+        let kills_ann = || LogindConfig::load(root.path()).kills_processes_of("ann");
+        assert!(!kills_ann());
+        write_config("usr/lib/systemd/logind.conf", "yes");
+        assert!(kills_ann());
+        write_config("etc/systemd/logind.conf", "no");
+        assert!(!kills_ann(), "only the first main file is read");
+        write_config("usr/lib/systemd/logind.conf.d/50-site.conf", "yes");
+        assert!(kills_ann());
+        write_config("etc/systemd/logind.conf.d/10-early.conf", "no");
+        assert!(kills_ann(), "drop-ins are sorted by name, not by directory");
+        write_config("run/systemd/logind.conf.d/50-site.conf", "no");
+        assert!(!kills_ann(), "a drop-in in /run masks one in /usr/lib");
+        write_config("etc/systemd/logind.conf.d/90-late.conf.bak", "yes");
+        assert!(!kills_ann());
+        assert!(!is_lingering(root.path(), "ann"));
+        write_config("var/lib/systemd/linger/ann", "");
+        assert!(
+            is_lingering(root.path(), "ann")
+                && !is_lingering(root.path(), "")
+                && !is_lingering(root.path(), "../linger/ann")
+        );
     }
 }

@@ -1,77 +1,86 @@
-//! The agent as a program. A process that a shell or titan starts is a bridge: it gives its own streams to an agent that runs
-//! apart from it, in a session of its own, and starts that agent if there is none yet. So a connection can end and another one
-//! begin, and the agent goes on. With `--lease 0`, or without a private directory for its socket, it exits with the connection.
+//! The agent's entry point and process structure.
 //!
-//! The agent's parent, the *watcher*, enforces the lease even if the agent hangs, and kills what a dead agent has left running. The
-//! two share a lock, so a new agent that acquires it proves that no old task is running.
+//! The executable runs in one of three roles:
+//!
+//! - The *bridge* is the process that a shell or Titan starts. It passes its stdin and stdout to a detached agent,
+//!   which it starts first if necessary.
+//! - The *agent* runs tasks. It is detached, so it survives a lost connection and accepts a new one. It exits
+//!   with the connection only under `--lease 0`, or if there is no private directory for its socket.
+//! - The *watcher* is the agent's parent. It enforces the lease even if the agent hangs, and kills the processes that a
+//!   dead agent leaves behind.
+//!
+//! The agent and its watcher share a lock, so acquiring that lock proves that no task of a previous agent is still
+//! running.
 //!
 //! # Layout
-//! - this file: chooses which of the three processes this one is, and ends the agent.
-//! - `bridge`: leads from a connection to the agent.
-//! - `meeting`: the private socket where the two meet; `handover`: gives the bridge's streams to the agent there.
-//! - `surroundings`: the locale of the tasks, and what the host does when its user logs out, which `logind` finds out.
-//! - `watcher`: the agent's parent; `lease`: the pipe on which it learns of the lease.
-//! - `line`: one connection, as the agent sees it; `error`: why the agent stops serving.
+//! - `bridge`, `watcher`: the two supporting processes.
+//! - `socket`: the agent's Unix socket; `fd_passing`: sends the bridge's streams over that socket.
+//! - `host_environment`: the tasks' locale and the host's logout behavior; `logind`: parses the logind configuration.
+//! - `lease`: the pipe on which the agent reports lease renewals to the watcher.
+//! - `connection`: the I/O threads of one connection; `error`: the errors that stop the agent.
 //! - `helper`: answers requests outside a session.
-//! - `server`: carries out the agent's decisions; `inbox`: the queue of the thread that decides.
+//! - `server`: the event loop; `inbox`: its event queue.
 
 mod bridge;
+mod connection;
 mod error;
-mod handover;
+mod fd_passing;
 mod helper;
+pub mod host_environment;
 mod inbox;
 mod lease;
-mod line;
 mod logind;
-pub mod meeting;
 mod server;
-pub mod surroundings;
+pub mod socket;
 mod watcher;
 
-pub use crate::variables::LIFELINE as LIFELINE_VARIABLE;
-pub use bridge::lasting;
+pub use crate::env_vars::LIFELINE_FD as LIFELINE_VARIABLE;
+pub use bridge::logout_resistant_command;
 
 use std::io;
 use std::process::ExitCode;
 
-use crate::core::Exit;
-use crate::{own_file, panics, variables};
-use bridge::DETACHED;
-use meeting::Meeting;
+use crate::core::AgentExitReason;
+use crate::{env_vars, executable_cache, panics};
+use bridge::DETACHED_ARG;
+use socket::AgentSocket;
 
-/// The name with which a host checks that it can run the agent. It has the form of a rendezvous name, so programs that embed Titan
-/// accept it.
-pub const SELF_CHECK: &str = "000000000000000000000001";
-/// The output of a successful check.
+/// The argument that makes the agent check whether it can run on this host, and then exit.
+///
+/// It has the form of a rendezvous name, so that programs that embed Titan accept it.
+pub const SELF_CHECK_ARG: &str = "000000000000000000000001";
+/// The output of a successful self-check.
 pub const SELF_CHECK_PASSED: &str = "titan-agent-ok";
 
 /// Number of hexadecimal digits in a rendezvous name.
-const RENDEZVOUS_DIGITS: usize = 24;
+const RENDEZVOUS_NAME_LEN: usize = 24;
 
-/// Checks whether an argument has the form of the name under which a manager finds its agent.
+/// Returns true if `argument` has the form of a rendezvous name, which identifies an agent's socket on its host.
 pub fn is_rendezvous_name(argument: &str) -> bool {
-    argument.len() == RENDEZVOUS_DIGITS && argument.bytes().all(|byte| byte.is_ascii_hexdigit())
+    argument.len() == RENDEZVOUS_NAME_LEN && argument.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// Runs the agent as a program. After the word that makes a program an agent, the command line holds the name under which the agent is
-/// met. Without a name it serves its own streams and ends with them.
+/// Runs the bridge, the watcher or the agent, depending on the command line and the environment.
+///
+/// The first argument is the subcommand that selected agent mode. It is usually followed by the rendezvous name.
+/// Without a name, the agent serves its own stdin and stdout, and exits when they are closed.
 pub fn main() -> ExitCode {
-    // In a session of its own the agent doesn't get a terminal's Ctrl-C, which reaches titan alone. The call fails if there is such a
-    // session already, and that is as good.
+    // Start a new process session, so that a terminal's Ctrl-C reaches only Titan and not the agent. The call fails
+    // harmlessly if this process is already a session leader.
     let _ = rustix::process::setsid();
-    let words: Vec<String> = std::env::args().skip(2).collect();
-    let words: Vec<&str> = words.iter().map(String::as_str).filter(|word| *word != watcher::WORD).collect();
-    let result = match (std::env::var(variables::WATCHED), &words[..]) {
-        (_, [titan_proto::helper::NAME]) => helper::serve().map(|()| ExitCode::SUCCESS),
-        (_, [SELF_CHECK]) => self_check(),
-        (Ok(watched), [DETACHED, name]) => run(&watched, Meeting::named(name)),
-        (Ok(watched), _) => run(&watched, None),
-        (Err(_), [DETACHED, name]) => watcher::watch(Meeting::named(name).as_ref()),
-        (Err(_), [name]) => match Meeting::named(name) {
-            Some(meeting) => bridge::run(&meeting),
-            // There is no place to meet.
+    let args: Vec<String> = std::env::args().skip(2).collect();
+    let args: Vec<&str> = args.iter().map(String::as_str).filter(|arg| *arg != watcher::WATCHED_ARG).collect();
+    let result = match (std::env::var(env_vars::SCRATCH_ID), &args[..]) {
+        (_, [titan_proto::helper::HELPER_MODE_ARG]) => helper::serve().map(|()| ExitCode::SUCCESS),
+        (_, [SELF_CHECK_ARG]) => self_check(),
+        (Ok(scratch_id), [DETACHED_ARG, name]) => run_agent(&scratch_id, AgentSocket::locate(name)),
+        (Ok(scratch_id), _) => run_agent(&scratch_id, None),
+        (Err(_), [DETACHED_ARG, name]) => watcher::watch(AgentSocket::locate(name).as_ref()),
+        (Err(_), [name]) => match AgentSocket::locate(name) {
+            Some(socket) => bridge::run(&socket),
+            // Without a socket, fall back to serving this process's own streams.
             None => {
-                eprintln!("titan-agent: {}", meeting::NOWHERE);
+                eprintln!("titan-agent: {}", socket::NO_SOCKET_DIR_WARNING);
                 watcher::watch(None)
             }
         },
@@ -83,43 +92,46 @@ pub fn main() -> ExitCode {
     })
 }
 
-/// Checks that this process can start itself again. Under a compatibility loader such as gcompat, it cannot.
+/// Checks that this process can re-execute itself, which is impossible under a compatibility loader such as gcompat.
 fn self_check() -> io::Result<ExitCode> {
-    let started_as = std::fs::canonicalize(std::env::args_os().next().unwrap_or_default())?;
-    if started_as != titan_platform::executable::path()? {
+    let arg0_path = std::fs::canonicalize(std::env::args_os().next().unwrap_or_default())?;
+    if arg0_path != titan_platform::executable::path()? {
         return Err(io::Error::other("the host runs the agent through an incompatible loader"));
     }
     println!("{SELF_CHECK_PASSED}");
     Ok(ExitCode::SUCCESS)
 }
 
-/// Runs the agent itself, below its watcher. `watched` is the last word of the name of their scratch folder.
-fn run(watched: &str, meeting: Option<Meeting>) -> io::Result<ExitCode> {
-    // Processes that lose their parents are found among our own children.
-    titan_platform::tree::adopt_orphans();
+/// Runs the agent, as the child of a watcher.
+fn run_agent(scratch_id: &str, socket: Option<AgentSocket>) -> io::Result<ExitCode> {
+    // Adopt orphaned task processes, so that they can still be found and killed.
+    titan_platform::tree::become_subreaper();
     titan_platform::descriptors::close_others_on_exec();
-    panics::end_process();
-    own_file::prune_cache();
-    let watcher = rustix::process::getppid();
-    let exit = match meeting {
-        Some(meeting) => {
-            let listener = meeting.listen()?;
-            bridge::say_ready();
-            let exit = server::serve_all(listener, watched);
-            // If the watcher still lives, it removes the place itself, when all is over.
-            if rustix::process::getppid() != watcher {
-                meeting.remove();
+    panics::install_exit_hook();
+    executable_cache::prune_cache();
+    let watcher_pid = rustix::process::getppid();
+    let result = match socket {
+        Some(socket) => {
+            let listener = socket.listen()?;
+            bridge::signal_ready();
+            let result = server::serve_socket(listener, scratch_id);
+            // Normally, the watcher removes the socket's files after its cleanup. Remove them here only if the watcher
+            // has died.
+            if rustix::process::getppid() != watcher_pid {
+                socket.remove();
             }
-            exit
+            result
         }
-        None => server::serve_streams(watched),
+        None => server::serve_stdio(scratch_id),
     };
-    // The process exits here and doesn't return from main: kernels may still run, and a goodbye doesn't wait for them. The
-    // watcher ends what commands left.
-    match exit {
-        Ok(Exit::Goodbye | Exit::ChannelClosed | Exit::Superseded) => std::process::exit(0),
-        Ok(Exit::LeaseOver) => eprintln!("titan-agent: lease expired: no heartbeat from the manager"),
-        Ok(Exit::Protocol { reason }) => eprintln!("titan-agent: {reason}"),
+    // Exit directly instead of returning, because kernels may still be running and must not delay the shutdown. The
+    // watcher kills any remaining task processes.
+    match result {
+        Ok(AgentExitReason::Goodbye | AgentExitReason::ConnectionClosed | AgentExitReason::Superseded) => {
+            std::process::exit(0)
+        }
+        Ok(AgentExitReason::LeaseExpired) => eprintln!("titan-agent: lease expired: no heartbeat from the manager"),
+        Ok(AgentExitReason::Protocol { reason }) => eprintln!("titan-agent: {reason}"),
         Err(error) => eprintln!("titan-agent: {error}"),
     }
     std::process::exit(1)

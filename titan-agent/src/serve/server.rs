@@ -1,19 +1,21 @@
-//! Carries out an agent's decisions. One thread decides, each connection has one that reads and one that writes, and others run
-//! the attempts. The deciding thread never does anything that blocks.
+//! The agent's event loop, which feeds events to the state machine and applies its effects.
+//!
+//! The loop runs on one thread and never performs blocking work. Each connection has a reader and a writer thread, and
+//! attempts run on the executors' threads.
 //!
 //! # Layout
-//! - this file: the state of the deciding thread, and its event loop.
-//! - `connection`: reads and writes frames; `conversation`: the handshake, and changes of manager.
-//! - `effects`: carries out what the core decides; `housekeeping`: the periodic checks, and the lease.
-//! - `executors`: runs attempts; `starts`: those that are about to start; `said`: limits the logs of services.
+//! - `transport`: reads and writes frames; `handshake`: the hello exchange and manager takeovers.
+//! - `effects`: applies the state machine's effects; `housekeeping`: periodic checks and lease propagation.
+//! - `executors`: runs attempts; `start_queue`: holds attempts that are about to start.
+//! - `service_log`: rate-limits the logs of services.
 
-mod connection;
-mod conversation;
 mod effects;
 mod executors;
+mod handshake;
 mod housekeeping;
-mod said;
-mod starts;
+mod service_log;
+mod start_queue;
+mod transport;
 
 use std::io;
 use std::os::unix::net::UnixListener;
@@ -32,259 +34,269 @@ use titan_proto::session::Session;
 use titan_proto::time::Timestamp;
 
 use self::executors::Executors;
-use self::said::Said;
-use self::starts::Starts;
+use self::service_log::ServiceLogLimiter;
+use self::start_queue::StartQueue;
+use super::connection::{
+    ConnectionStreams, ManagerConnection, ManagerConnectionEvent, ManagerConnectionId, spawn_thread,
+};
 use super::error::ServeError;
-use super::inbox::{Inbox, Poster};
-use super::lease::Teller;
-use super::line::{Line, LineId, LineNews, Streams, spawn};
-use super::{handover, meeting};
-use crate::admission::Conversation;
-use crate::core::{Agent, Event, Exit, MAX_TICK};
-use crate::executor::{AttemptEvent, Listener};
-use crate::files::{Order, Staged, Told};
-use crate::process::Budget;
+use super::inbox::{Inbox, InboxSender};
+use super::lease::LeaseReporter;
+use super::{fd_passing, socket};
+use crate::admission::ManagerSession;
+use crate::core::{Agent, AgentEvent, AgentExitReason, MAX_TICK_INTERVAL};
+use crate::executor::{AttemptEvent, AttemptListener};
+use crate::files::{FetchCommand, FetchEvent, StagedInputs};
+use crate::process::OutputBudget;
 use crate::scratch::ScratchRoot;
 
-/// Most events that wait for the deciding thread. Beyond that readers and kernels wait.
-const MAX_WAITING: usize = 1024;
-/// Longest wait for the first connection. The bridge that has started the agent gives one at once, unless its titan is gone.
-const ALONE_SPAN: Duration = Duration::from_secs(8);
-/// Heartbeat before a manager has set one.
-const FIRST_HEARTBEAT: Duration = Duration::from_secs(10);
+/// Maximum number of queued events. When the inbox is full, the reader and executor threads block.
+const INBOX_CAPACITY: usize = 1024;
+/// How long to wait for the first connection. The bridge that started the agent connects immediately, unless its
+/// manager has exited.
+const FIRST_CONNECTION_TIMEOUT: Duration = Duration::from_secs(8);
+/// The heartbeat interval that applies until a manager configures one.
+const INITIAL_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Event for the deciding thread.
+/// An event that another thread sends to the event loop.
 enum ServerEvent {
-    Accepted(Streams),
-    Line(LineId, LineNews),
+    Accepted(ConnectionStreams),
+    Connection(ManagerConnectionId, ManagerConnectionEvent),
     Attempt(AttemptId, AttemptEvent),
-    Files(Told),
+    Fetcher(FetchEvent),
     Gpus(GpuStatus),
 }
 
-/// Serves one session over this process's own streams, until either ends. `scratch` is the last word of the scratch folder's name.
-pub(super) fn serve_streams(scratch: &str) -> Result<Exit, ServeError> {
-    let events = Inbox::new(MAX_WAITING);
-    let mut server = Server::new(scratch, events.poster(), false);
-    server.open_line(Streams { input: Box::new(io::stdin()), output: Box::new(io::stdout()), bridge: None })?;
-    server.run(&events, None)
+/// Serves a single session over stdin and stdout, until the session or the streams are closed.
+pub(super) fn serve_stdio(scratch_id: &str) -> Result<AgentExitReason, ServeError> {
+    let inbox = Inbox::new(INBOX_CAPACITY);
+    let mut server = AgentServer::new(scratch_id, inbox.sender(), false);
+    server.open_connection(ConnectionStreams {
+        input: Box::new(io::stdin()),
+        output: Box::new(io::stdout()),
+        bridge: None,
+    })?;
+    server.run(&inbox, None)
 }
 
-/// Serves everybody who connects: one session over as many connections as it takes.
-pub(super) fn serve_all(listener: UnixListener, scratch: &str) -> Result<Exit, ServeError> {
-    let events = Inbox::new(MAX_WAITING);
-    let accepted = events.poster();
+/// Serves the connections that bridges pass to `listener`. A session can span any number of them.
+pub(super) fn serve_socket(listener: UnixListener, scratch_id: &str) -> Result<AgentExitReason, ServeError> {
+    let inbox = Inbox::new(INBOX_CAPACITY);
+    let sender = inbox.sender();
     let address = listener.local_addr().map_err(ServeError::Socket)?;
-    spawn("listener", move || {
-        for bridge in listener.incoming().flatten().filter(meeting::is_own) {
-            let streams = match handover::take(&bridge) {
+    spawn_thread("listener", move || {
+        for bridge in listener.incoming().flatten().filter(socket::is_same_user) {
+            let streams = match fd_passing::receive_streams(&bridge) {
                 Ok((input, output)) => {
-                    Streams { input: Box::new(input), output: Box::new(output), bridge: Some(bridge) }
+                    ConnectionStreams { input: Box::new(input), output: Box::new(output), bridge: Some(bridge) }
                 }
                 Err(error) => {
                     eprintln!("titan-agent: rejected a connection: {error}");
                     continue;
                 }
             };
-            if !accepted.post(ServerEvent::Accepted(streams)) {
+            if !sender.send(ServerEvent::Accepted(streams)) {
                 return;
             }
         }
     })?;
-    Server::new(scratch, events.poster(), true).run(&events, address.as_pathname())
+    AgentServer::new(scratch_id, inbox.sender(), true).run(&inbox, address.as_pathname())
 }
 
-/// The deciding thread.
-struct Server {
+/// The state of the event loop.
+struct AgentServer {
     agent: Agent,
     session: Session,
-    /// The conversation that `session` belongs to, once a manager has said hello.
-    current: Option<Conversation>,
-    /// The connection, if there is one.
-    line: Option<Line>,
-    next_line: u64,
-    /// True if another connection may come when one has ended.
-    listens: bool,
-    /// Time until which the agent waits for the first connection.
-    alone_until: Instant,
-    /// Start of the agent's clock, counted from the machine's boot. The clock counts what the machine sleeps, since the lease goes on then.
-    begun: Duration,
-    /// Way to tell the watcher of the lease, and what it was told last.
-    teller: Option<Teller>,
-    told: (Timestamp, Duration),
+    /// The ID and epoch of `session`, once a manager has completed the handshake.
+    manager_session: Option<ManagerSession>,
+    connection: Option<ManagerConnection>,
+    next_connection_id: u64,
+    /// Whether a manager can reconnect after the connection is closed.
+    accepts_reconnects: bool,
+    first_connection_deadline: Instant,
+    /// The system uptime at which the agent's clock started. Uptime includes system sleep, during which the lease keeps
+    /// running.
+    start_uptime: Duration,
+    lease_reporter: Option<LeaseReporter>,
+    /// The renewal time and duration of the lease that was last reported to the watcher.
+    reported_lease: (Timestamp, Duration),
     executors: Option<Executors>,
-    files: Option<Sender<Order>>,
-    /// Files of attempts that haven't begun.
-    staged: SortedMap<AttemptId, Staged>,
-    /// Bound on what commands have written and the manager hasn't acknowledged.
-    budget: Arc<Budget>,
+    fetcher: Option<Sender<FetchCommand>>,
+    /// The fetched inputs of attempts that have not been dispatched yet.
+    staged_inputs: SortedMap<AttemptId, StagedInputs>,
+    /// Limits the amount of command output that the manager has not acknowledged.
+    output_budget: Arc<OutputBudget>,
     scratch: Arc<ScratchRoot>,
-    /// The watcher. The agent ends without it, since nobody would clean up.
-    parent: Option<Pid>,
+    /// The agent exits if its watcher dies, because no process would be left to clean up after a crash.
+    watcher_pid: Option<Pid>,
     reports_load: bool,
-    last_load: Timestamp,
-    /// The last status that was sent, for the next manager.
-    gpus: Option<GpuStatus>,
-    /// Time of the last look for how many tasks there is room.
-    last_room: Timestamp,
-    poster: Poster<ServerEvent>,
-    /// Number of bytes that each attempt has given out of its stream.
-    handed: SortedMap<AttemptId, u64>,
-    /// Attempts of an earlier manager that the current one hasn't adopted yet, with the output that the earlier one hasn't acknowledged.
-    unadopted: SortedMap<AttemptId, Vec<u8>>,
-    starts: Starts,
-    said: Said,
-    /// Time until which nothing is sent that can wait.
-    gathers_until: Timestamp,
-    exit: Option<Exit>,
+    load_reported_at: Timestamp,
+    /// The last GPU status that was sent. It is resent after a takeover.
+    gpu_status: Option<GpuStatus>,
+    capacity_checked_at: Timestamp,
+    event_sender: InboxSender<ServerEvent>,
+    /// Total number of bytes that each attempt has written to its output stream.
+    streamed_bytes: SortedMap<AttemptId, u64>,
+    /// Buffered output of the attempts that the current manager has not adopted yet. It starts with the bytes that the
+    /// previous manager did not acknowledge.
+    unadopted_output: SortedMap<AttemptId, Vec<u8>>,
+    start_queue: StartQueue,
+    service_log_limiter: ServiceLogLimiter,
+    /// Non-urgent messages are batched until this time.
+    delay_writes_until: Timestamp,
+    exit_reason: Option<AgentExitReason>,
 }
 
-impl Server {
-    fn new(scratch: &str, poster: Poster<ServerEvent>, listens: bool) -> Self {
+impl AgentServer {
+    fn new(scratch_id: &str, event_sender: InboxSender<ServerEvent>, accepts_reconnects: bool) -> Self {
         Self {
             agent: Agent::new(Timestamp::default()),
-            session: Session::new(Timestamp::default(), FIRST_HEARTBEAT),
-            current: None,
-            line: None,
-            next_line: 1,
-            listens,
-            alone_until: Instant::now() + ALONE_SPAN,
-            begun: machine::since_boot(),
-            teller: Teller::inherited(),
-            told: (Timestamp::default(), Duration::ZERO),
+            session: Session::new(Timestamp::default(), INITIAL_HEARTBEAT_INTERVAL),
+            manager_session: None,
+            connection: None,
+            next_connection_id: 1,
+            accepts_reconnects,
+            first_connection_deadline: Instant::now() + FIRST_CONNECTION_TIMEOUT,
+            start_uptime: machine::uptime(),
+            lease_reporter: LeaseReporter::from_env(),
+            reported_lease: (Timestamp::default(), Duration::ZERO),
             executors: None,
-            files: None,
-            staged: SortedMap::new(),
-            budget: Arc::default(),
-            scratch: Arc::new(ScratchRoot::named(scratch)),
-            parent: rustix::process::getppid(),
+            fetcher: None,
+            staged_inputs: SortedMap::new(),
+            output_budget: Arc::default(),
+            scratch: Arc::new(ScratchRoot::new(scratch_id)),
+            watcher_pid: rustix::process::getppid(),
             reports_load: false,
-            last_load: Timestamp::default(),
-            gpus: None,
-            last_room: Timestamp::default(),
-            poster,
-            handed: SortedMap::new(),
-            unadopted: SortedMap::new(),
-            starts: Starts::default(),
-            said: Said::default(),
-            gathers_until: Timestamp::default(),
-            exit: None,
+            load_reported_at: Timestamp::default(),
+            gpu_status: None,
+            capacity_checked_at: Timestamp::default(),
+            event_sender,
+            streamed_bytes: SortedMap::new(),
+            unadopted_output: SortedMap::new(),
+            start_queue: StartQueue::default(),
+            service_log_limiter: ServiceLogLimiter::default(),
+            delay_writes_until: Timestamp::default(),
+            exit_reason: None,
         }
     }
 
-    fn run(mut self, events: &Inbox<ServerEvent>, socket: Option<&Path>) -> Result<Exit, ServeError> {
-        let exit = self.work(events);
-        // A bridge that arrives during the cleanup must wait for a new agent, since this one would close its connection unanswered.
-        let _ = socket.map(std::fs::remove_file);
-        // Attempts that wait for a slot never begin.
+    fn run(mut self, inbox: &Inbox<ServerEvent>, socket_path: Option<&Path>) -> Result<AgentExitReason, ServeError> {
+        let result = self.event_loop(inbox);
+        // Unlink the socket first. A bridge that arrives during the cleanup must wait for a new agent, because this one
+        // would never answer.
+        let _ = socket_path.map(std::fs::remove_file);
+        // Drop the executors so that attempts that are waiting for a slot never start.
         let host = self.executors.take().map(|executors| executors.host);
         // If this fails, the watcher tries again and reports the error.
         let _ = tree::kill_descendants();
-        // Nothing reads the inbox any more, so threads that post to it must not wait for room.
-        events.close();
-        let exiting = host.as_ref().map(|host| host.shut_down());
-        if matches!(exit, Ok(Exit::Goodbye)) {
-            self.scratch.discard_sent();
+        // The inbox is no longer drained, so close it to unblock its senders.
+        inbox.close();
+        let shutdown_guard = host.as_ref().map(|host| host.shut_down());
+        if matches!(result, Ok(AgentExitReason::Goodbye)) {
+            self.scratch.discard_sent_dirs();
         }
         self.scratch.remove_all();
-        std::mem::forget(exiting);
-        exit
+        std::mem::forget(shutdown_guard);
+        result
     }
 
-    fn work(&mut self, events: &Inbox<ServerEvent>) -> Result<Exit, ServeError> {
+    fn event_loop(&mut self, inbox: &Inbox<ServerEvent>) -> Result<AgentExitReason, ServeError> {
         let mut next_tick = self.now();
         loop {
-            if let Some(exit) = self.exit.take() {
-                return Ok(exit);
+            if let Some(reason) = self.exit_reason.take() {
+                return Ok(reason);
             }
-            self.start_ready()?;
-            let wake = self.transmit().map_or(next_tick, |again| again.min(next_tick));
-            // Events that came together are answered together.
-            let gathering = self.executors.as_ref().map_or(Duration::ZERO, Executors::gathering);
-            for event in events.take(wake.since(self.now()), gathering) {
+            self.start_ready_attempts()?;
+            let wake_at = self.transmit().map_or(next_tick, |transmit_at| transmit_at.min(next_tick));
+            // Handle a batch of events before transmitting, so that their replies share one write.
+            let batching_delay = self.executors.as_ref().map_or(Duration::ZERO, Executors::batching_delay);
+            for event in inbox.recv_batch(wake_at.since(self.now()), batching_delay) {
                 self.on_event(event)?;
             }
             if self.now() >= next_tick {
-                self.starts.tick(self.line.is_some());
-                self.decide(Event::Tick)?;
-                // Attempts behind those that were given up needn't wait for room again.
-                let pause = if self.give_up()? { Duration::ZERO } else { MAX_TICK / 4 };
-                self.look_around()?;
-                next_tick = self.now() + pause;
+                self.start_queue.tick(self.connection.is_some());
+                self.drive_agent(AgentEvent::Tick)?;
+                // After starved attempts have failed, tick again at once, so that those queued behind them do not have
+                // to wait.
+                let tick_delay = if self.fail_starved_attempts()? { Duration::ZERO } else { MAX_TICK_INTERVAL / 4 };
+                self.run_housekeeping()?;
+                next_tick = self.now() + tick_delay;
             }
         }
     }
 
     fn now(&self) -> Timestamp {
-        Timestamp::default() + machine::since_boot().saturating_sub(self.begun)
+        Timestamp::default() + machine::uptime().saturating_sub(self.start_uptime)
     }
 
     fn on_event(&mut self, event: ServerEvent) -> Result<(), ServeError> {
         match event {
-            ServerEvent::Accepted(streams) => match self.open_line(streams) {
-                // There is no room for the connection's threads now. Titan comes again.
-                Err(error) if self.current.is_some() => {
+            ServerEvent::Accepted(streams) => match self.open_connection(streams) {
+                // The connection's threads could not be spawned. Keep the session, because the manager will reconnect.
+                Err(error) if self.manager_session.is_some() => {
                     eprintln!("titan-agent: cannot handle a new connection: {error}");
                     Ok(())
                 }
-                opened => opened,
+                result => result,
             },
-            ServerEvent::Line(id, news) => self.on_line(id, news),
-            ServerEvent::Attempt(attempt, event) => self.on_attempt(attempt, event),
+            ServerEvent::Connection(id, event) => self.on_connection_event(id, event),
+            ServerEvent::Attempt(attempt, event) => self.on_attempt_event(attempt, event),
             ServerEvent::Gpus(status) => {
                 self.send(&ToManager::Gpus(status.clone()));
-                self.gpus = Some(status);
+                self.gpu_status = Some(status);
                 Ok(())
             }
-            ServerEvent::Files(Told::Want { stream, blob, offset, bytes }) => {
-                self.send(&ToManager::Want { stream, blob, offset, bytes });
+            ServerEvent::Fetcher(FetchEvent::RequestChunk { stream, blob, offset, bytes }) => {
+                self.send(&ToManager::RequestBlobChunk { stream, blob, offset, bytes });
                 Ok(())
             }
-            ServerEvent::Files(Told::Staged { attempt, staged }) => {
-                let failure = match staged {
-                    Ok(staged) => {
-                        self.staged.insert(attempt, staged);
+            ServerEvent::Fetcher(FetchEvent::Staged { attempt, result }) => {
+                let failure = match result {
+                    Ok(inputs) => {
+                        self.staged_inputs.insert(attempt, inputs);
                         None
                     }
                     Err(outcome) => Some(outcome),
                 };
-                self.decide(Event::Staged { attempt, failure })
+                self.drive_agent(AgentEvent::InputsStaged { attempt, failure })
             }
         }
     }
 
-    fn on_attempt(&mut self, attempt: AttemptId, event: AttemptEvent) -> Result<(), ServeError> {
+    fn on_attempt_event(&mut self, attempt: AttemptId, event: AttemptEvent) -> Result<(), ServeError> {
         match event {
-            AttemptEvent::Begun => return self.decide(Event::Begun { attempt }),
-            AttemptEvent::Wrote(bytes) => {
-                self.budget.handed_over(bytes.len());
-                *self.handed.entry(attempt).or_default() += bytes.len() as u64;
-                match self.unadopted.get_mut(&attempt) {
-                    Some(rest) => rest.extend(bytes),
-                    None => self.session.send_chunk(attempt.stream(), bytes.into()),
+            AttemptEvent::Started => return self.drive_agent(AgentEvent::AttemptStarted { attempt }),
+            AttemptEvent::Output(bytes) => {
+                self.output_budget.record_dequeued(bytes.len());
+                *self.streamed_bytes.entry(attempt).or_default() += bytes.len() as u64;
+                match self.unadopted_output.get_mut(&attempt) {
+                    Some(retained_output) => retained_output.extend(bytes),
+                    None => self.session.send_chunk(attempt.stream_id(), bytes.into()),
                 }
             }
-            AttemptEvent::Message(message) => return self.decide(Event::Notice { attempt, message }),
+            AttemptEvent::Notice(message) => return self.drive_agent(AgentEvent::Notice { attempt, message }),
             AttemptEvent::CheckpointData(bytes) => {
-                self.budget.handed_over(bytes.len());
-                self.session.send_chunk(attempt.checkpoint_stream(), bytes.into());
+                self.output_budget.record_dequeued(bytes.len());
+                self.session.send_chunk(attempt.checkpoint_stream_id(), bytes.into());
             }
             AttemptEvent::CheckpointEnd(task, checksum) => {
-                let end = encode(&ToManager::Checkpoint { attempt, task, checksum });
-                self.session.send_bulk(attempt.checkpoint_stream(), bytes::Bytes::new(), end);
+                let trailer = encode(&ToManager::Checkpoint { attempt, task, checksum });
+                self.session.send_bulk(attempt.checkpoint_stream_id(), bytes::Bytes::new(), trailer);
             }
-            AttemptEvent::Ready(endpoint) => return self.decide(Event::Ready { attempt, endpoint }),
-            AttemptEvent::Said(task, text) => {
-                let is_heard = self.line.is_some();
-                if let Some(message) = self.said.take(self.now(), is_heard, task, text) {
+            AttemptEvent::ReplicaReady(endpoint) => {
+                return self.drive_agent(AgentEvent::ReplicaReady { attempt, endpoint });
+            }
+            AttemptEvent::ServiceLog(task, text) => {
+                let is_connected = self.connection.is_some();
+                if let Some(message) = self.service_log_limiter.admit(self.now(), is_connected, task, text) {
                     self.send(&message);
                 }
             }
-            AttemptEvent::Ended(end) => {
+            AttemptEvent::Finished(completion) => {
                 if let Some(executors) = &mut self.executors {
-                    executors.ended(attempt);
+                    executors.on_finished(attempt);
                 }
-                return self.decide(Event::Computed { attempt, end });
+                return self.drive_agent(AgentEvent::AttemptFinished { attempt, completion });
             }
         }
         Ok(())
@@ -294,30 +306,31 @@ impl Server {
         self.session.send(encode(message));
     }
 
-    fn order(&self, order: Order) {
-        if let Some(files) = &self.files {
-            // Sending fails only if the thread has panicked, and then this process ends.
-            let _ = files.send(order);
+    fn send_to_fetcher(&self, request: FetchCommand) {
+        if let Some(fetcher) = &self.fetcher {
+            // Sending fails only if the fetcher thread has panicked, in which case the process is about to exit.
+            let _ = fetcher.send(request);
         }
     }
 
-    fn decide(&mut self, event: Event) -> Result<(), ServeError> {
+    /// Passes an event to the state machine and applies the resulting effects.
+    fn drive_agent(&mut self, event: AgentEvent) -> Result<(), ServeError> {
         let mut effects = Vec::new();
         self.agent.handle(self.now(), event, &mut effects);
         for effect in effects {
-            self.carry_out(effect)?;
+            self.apply_effect(effect)?;
         }
         Ok(())
     }
 }
 
-impl Listener for Poster<ServerEvent> {
-    fn hear(&self, attempt: AttemptId, event: AttemptEvent, can_wait: bool) {
-        // If nobody takes the event, the agent ends.
-        let _ = self.put(ServerEvent::Attempt(attempt, event), can_wait);
+impl AttemptListener for InboxSender<ServerEvent> {
+    fn on_event(&self, attempt: AttemptId, event: AttemptEvent, can_delay: bool) {
+        // Sending fails only if the agent is shutting down.
+        let _ = self.send_batched(ServerEvent::Attempt(attempt, event), can_delay);
     }
 }
 
 fn encode(message: &ToManager) -> Vec<u8> {
-    codec::encode(message).expect("an agent's messages are short: reasons are cut")
+    codec::encode(message).expect("agent messages fit the size limit because failure reasons are truncated")
 }

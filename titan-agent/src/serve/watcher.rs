@@ -1,6 +1,7 @@
-//! The process above the agent. It starts the agent and waits. When the agent has ended, in whatever way, it ends the processes
-//! that the agent left. It also holds the agent's lease. It has no other work, so that nothing can
-//! stop it but a signal of its own.
+//! The watcher: the agent's parent process.
+//!
+//! It starts the agent and enforces the lease. When the agent exits for any reason, the watcher kills the remaining
+//! task processes. It deliberately does nothing else, so that a failure in the agent cannot affect it.
 
 use std::hash::{BuildHasher, RandomState};
 use std::os::fd::{AsFd, AsRawFd};
@@ -11,84 +12,96 @@ use std::sync::Arc;
 use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::process::Pid;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
-use titan_platform::{cgroup, descriptors, executable, exits, tree};
+use titan_platform::{cgroup, child_exit, descriptors, executable, tree};
 
-use super::lease::Holder;
-use super::meeting::Meeting;
+use super::lease::LeaseMonitor;
+use super::socket::AgentSocket;
 use crate::scratch::ScratchRoot;
-use crate::{files, variables};
+use crate::{env_vars, files};
 
-/// Last word of the agent's command line, for people who look at what runs.
-pub(super) const WORD: &str = "watched";
+/// An argument that is appended to the agent's command line only to identify it in process listings.
+pub(super) const WATCHED_ARG: &str = "watched";
 
-/// Runs this very program again as the watched agent, and cleans up after it. `meeting` is the place where the agent is met. Nothing
-/// happens if an agent is met there already, or if what an earlier one ran hasn't ended.
-pub(super) fn watch(meeting: Option<&Meeting>) -> std::io::Result<ExitCode> {
+/// Re-executes this program as the agent, waits for it to exit, and cleans up after it.
+///
+/// Returns immediately if another agent holds the liveness lock of `socket`, or if a previous agent's tasks have not
+/// exited yet.
+pub(super) fn watch(socket: Option<&AgentSocket>) -> std::io::Result<ExitCode> {
     descriptors::close_others_on_exec();
-    let alive = meeting.map(Meeting::take_alive).transpose()?;
-    if matches!(alive, Some(None)) {
+    let liveness_lock = socket.map(AgentSocket::try_lock_liveness).transpose()?;
+    if matches!(liveness_lock, Some(None)) {
         return Ok(ExitCode::SUCCESS);
     }
-    // The agent inherits the lock: as long as either process lives, nobody else takes the place.
-    let alive = alive.flatten();
-    if let Some(alive) = &alive {
-        fcntl_setfd(alive, FdFlags::empty())?;
+    // The agent inherits the lock, so no other agent can start while either process is alive.
+    let liveness_lock = liveness_lock.flatten();
+    if let Some(liveness_lock) = &liveness_lock {
+        fcntl_setfd(liveness_lock, FdFlags::empty())?;
     }
-    let word = format!("{}-{:016x}", std::process::id(), RandomState::new().hash_one(0));
-    let mut words = std::env::args_os();
-    let mut agent = executable::command(words.next().as_deref())?;
-    tree::adopt_orphans();
-    let (mut lease, told) = Holder::new()?;
-    agent.args(words).arg(WORD).env(variables::WATCHED, &word).env(variables::LEASE, told.as_raw_fd().to_string());
+    let scratch_id = format!("{}-{:016x}", std::process::id(), RandomState::new().hash_one(0));
+    let mut args = std::env::args_os();
+    let mut command = executable::command(args.next().as_deref())?;
+    tree::become_subreaper();
+    let (mut lease_monitor, lease_writer) = LeaseMonitor::new()?;
+    command
+        .args(args)
+        .arg(WATCHED_ARG)
+        .env(env_vars::SCRATCH_ID, &scratch_id)
+        .env(env_vars::LEASE_FD, lease_writer.as_raw_fd().to_string());
     let lifeline =
-        std::env::var(variables::LIFELINE).ok().and_then(|number| descriptors::duplicate(number.parse().ok()?).ok());
+        std::env::var(env_vars::LIFELINE_FD).ok().and_then(|fd| descriptors::duplicate(fd.parse().ok()?).ok());
     if lifeline.is_some() {
-        // A shell ignores these in its background processes. Unlike that, a handler is not passed on to tasks.
+        // A shell starts background processes with these signals ignored, and tasks would inherit that. Installing a
+        // handler prevents it, because `exec` resets handlers to the default.
         for signal in [SIGINT, SIGQUIT] {
             signal_hook::flag::register(signal, Arc::default())?;
         }
     }
-    let mut agent = agent.spawn()?;
-    drop(told);
-    outlast_the_agent()?;
-    leave_streams()?;
-    ScratchRoot::remove_left();
-    files::kept::remove_expired();
-    let number = agent.id();
-    // If the lease can't be waited for, only the agent's own clock is left.
-    let exited = exits::of_child(Pid::from_child(&agent));
-    if exited.and_then(|exited| lease.wait(exited.as_fd(), lifeline.as_ref().map(AsFd::as_fd))).unwrap_or(false) {
+    let mut agent = command.spawn()?;
+    drop(lease_writer);
+    ignore_termination_signals()?;
+    redirect_stdio_to_null()?;
+    ScratchRoot::remove_abandoned();
+    files::retained::remove_expired();
+    let agent_pid = agent.id();
+    // If monitoring fails, rely on the agent to enforce the lease itself.
+    let exit_fd = child_exit::pollable_fd(Pid::from_child(&agent));
+    if exit_fd
+        .and_then(|exit_fd| lease_monitor.wait_for_expiry(exit_fd.as_fd(), lifeline.as_ref().map(AsFd::as_fd)))
+        .unwrap_or(false)
+    {
         agent.kill()?;
     }
     let status = agent.wait()?;
     if let Err(error) = tree::kill_leftovers(Pid::from_child(&agent)) {
         eprintln!("titan-agent: processes of tasks may still be running: {error}");
     }
-    files::clean_up(number);
-    ScratchRoot::named(&word).remove_all();
-    cgroup::clean_up(&word);
-    meeting.inspect(|meeting| meeting.remove());
-    drop(alive);
-    Ok(code(status))
+    files::remove_partial_blobs(agent_pid);
+    ScratchRoot::new(&scratch_id).remove_all();
+    cgroup::clean_up(&scratch_id);
+    socket.inspect(|socket| socket.remove());
+    drop(liveness_lock);
+    Ok(exit_code(status))
 }
 
-/// Has this process stay when all of a job or a login is told to end, so that it can clean up after the agent, which does end.
-fn outlast_the_agent() -> std::io::Result<()> {
+/// Installs no-op handlers for termination signals.
+///
+/// When a whole Slurm job or login session is signaled, the agent exits, but the watcher survives to clean up.
+fn ignore_termination_signals() -> std::io::Result<()> {
     for signal in [SIGHUP, SIGINT, SIGTERM] {
         signal_hook::flag::register(signal, Arc::default())?;
     }
     Ok(())
 }
 
-/// Closes this process's copies of the agent's streams, so that they close when the agent ends.
-fn leave_streams() -> std::io::Result<()> {
-    let nothing = std::fs::OpenOptions::new().read(true).write(true).open("/dev/null")?;
-    rustix::stdio::dup2_stdin(&nothing)?;
-    rustix::stdio::dup2_stdout(&nothing)?;
+/// Closes this process's copies of stdin and stdout, so that the peer sees EOF as soon as the agent exits.
+fn redirect_stdio_to_null() -> std::io::Result<()> {
+    let dev_null = std::fs::OpenOptions::new().read(true).write(true).open("/dev/null")?;
+    rustix::stdio::dup2_stdin(&dev_null)?;
+    rustix::stdio::dup2_stdout(&dev_null)?;
     Ok(())
 }
 
-fn code(status: ExitStatus) -> ExitCode {
+fn exit_code(status: ExitStatus) -> ExitCode {
     let code = status.code().or(status.signal().map(|signal| 128 + signal)).unwrap_or(1);
     ExitCode::from(u8::try_from(code).unwrap_or(1))
 }

@@ -1,71 +1,71 @@
-//! Presents the run of a batch on the terminal: progress, the output of tasks, and the summary.
+//! Presents a running batch on the terminal: its progress, task output and summary.
 //!
-//! # Layout
-//! - this file: from an open batch to its exit code.
-//! - [`command_line`]: the command line that is stored with a batch.
-//! - [`epilogue`]: the messages at the end. [`unsent`]: the hint about a file that tasks lack.
+//! - [`command_line`] formats the command line that is stored with a batch.
+//! - [`final_report`] prints the messages at the end of a run.
+//! - [`missing_file_hint`] suggests a fix if a task failed because a local file was not uploaded.
 
 pub(crate) mod command_line;
-mod epilogue;
-mod unsent;
+mod final_report;
+mod missing_file_hint;
 
 use std::io;
 
 use titan_config::Error;
-use titan_config::pattern::shell;
+use titan_config::templates::shell;
 use titan_config::text::printable;
-use titan_engine::driver::{Ended, Observer};
+use titan_engine::driver::{BatchObserver, RunReport};
 use titan_engine::outcome::BatchOutcome;
-use titan_engine::run::Ready;
+use titan_engine::run::PreparedBatch;
 use titan_engine::runtime::block_on;
-use titan_engine::sinks::Reporter;
-use titan_engine::summary::Summary;
-use titan_engine::tally::Tally;
-use titan_engine::tasks::spec::ReadyTasks;
-use titan_lifecycle::{Level, LifecycleError, OpenBatch, Presenter, Run, RunMode};
-use titan_manager::journal::Past;
-use titan_manager::journal::past::PastCounts;
+use titan_engine::sinks::ResultReporter;
+use titan_engine::summary::RunSummary;
+use titan_engine::tally::BatchTally;
+use titan_engine::tasks::spec::PreparedTasks;
+use titan_lifecycle::{BatchRun, LifecycleError, MessageLevel, OpenBatch, Presenter, RunMode};
+use titan_manager::journal::RecoveredState;
+use titan_manager::journal::recovered::RecoveredCounts;
 use titan_proto::id::BatchId;
-use titan_spec::batch::{Batch, Kind};
-use titan_spec::paths::bytes_of;
-use titan_store::Stored;
-use titan_store::detached::Detached;
+use titan_spec::batch::{Batch, BatchKind};
+use titan_spec::paths::path_to_bytes;
+use titan_store::StoredBatch;
+use titan_store::detached::DetachRecord;
 use titan_store::dir::BatchDir;
 
 use crate::options::StateArgs;
 use crate::output::reporter::TaskReporter;
-use crate::progress::Progress;
-use crate::signals::Signals;
-use crate::{background, bug, exit, tell};
-use epilogue::Epilogue;
+use crate::progress::ProgressDisplay;
+use crate::signals::SignalListener;
+use crate::{background, exit, panic_hook, stdio};
+use final_report::FinalReport;
 
 /// Runs, detaches or downloads a batch, and returns the exit code.
-pub(crate) fn run(mut open: OpenBatch, state: &StateArgs) -> Result<u8, LifecycleError> {
-    let path = open.directory.path().to_owned();
+pub(crate) fn run(mut open_batch: OpenBatch, state: &StateArgs) -> Result<u8, LifecycleError> {
+    let path = open_batch.directory.path().to_owned();
     background::save_exit_code(&path, None);
-    block_on(present(&mut open, state)).inspect_err(|error| background::save_exit_code(&path, Some(error.exit_code())))
+    block_on(run_with_presenter(&mut open_batch, state))
+        .inspect_err(|error| background::save_exit_code(&path, Some(error.exit_code())))
 }
 
-async fn present(open: &mut OpenBatch, state: &StateArgs) -> Result<u8, LifecycleError> {
-    let endings = Signals::listen()?.into_endings();
-    let run = open.prepare()?;
-    let mut display = Display::new(&run, state);
-    let Display { batch, mode, stored, .. } = display;
-    let result = match background::handed_to() {
-        Some(placement) => run.detach(placement, &display, endings).await.map(|detached| {
-            if !batch.printing.verbosity.is_quiet() {
-                announce_detached(&detached, stored);
+async fn run_with_presenter(open_batch: &mut OpenBatch, state: &StateArgs) -> Result<u8, LifecycleError> {
+    let shutdown = SignalListener::install()?.into_shutdown_receiver();
+    let run = open_batch.prepare()?;
+    let mut presenter = TerminalPresenter::new(&run, state);
+    let TerminalPresenter { batch, mode, stored_batch, .. } = presenter;
+    let result = match background::handover_placement() {
+        Some(placement) => run.detach(placement, &presenter, shutdown).await.map(|record| {
+            if !batch.output.verbosity.is_quiet() {
+                announce_detached(&record, stored_batch);
             }
             exit::SUCCESS
         }),
-        None => run.execute(&mut display, endings).await.map(|finished| match (finished.outcome, mode) {
-            // The viewer that has started this download reports its own exit code.
+        None => run.execute(&mut presenter, shutdown).await.map(|finished| match (finished.outcome, mode) {
+            // The `titan attach` process that started this download determines the exit code itself.
             (BatchOutcome::Detached, RunMode::Download(_)) => exit::SUCCESS,
-            (BatchOutcome::Detached, _) if !batch.printing.verbosity.is_quiet() => {
-                tell::to_stderr(&format!(
+            (BatchOutcome::Detached, _) if !batch.output.verbosity.is_quiet() => {
+                stdio::print_stderr(&format!(
                     "titan: batch {} was detached; attach with: {}",
-                    stored.id,
-                    display.command("attach")
+                    stored_batch.id,
+                    presenter.format_command("attach")
                 ));
                 finished.outcome.exit_code()
             }
@@ -74,107 +74,109 @@ async fn present(open: &mut OpenBatch, state: &StateArgs) -> Result<u8, Lifecycl
     };
     let result = result.or_else(|error| match error {
         LifecycleError::Interrupted { .. } => {
-            display.progress.say(&error.to_string());
+            presenter.progress.print_info(&error.to_string());
             Ok(error.exit_code())
         }
         _ => Err(error),
     });
-    display.clear();
+    presenter.clear();
     result
 }
 
-/// The terminal's view of one run.
-struct Display<'a> {
+/// The [`Presenter`] that shows one run of a batch on the terminal.
+struct TerminalPresenter<'a> {
     batch: &'a Batch,
     directory: &'a BatchDir,
-    stored: &'a Stored,
+    stored_batch: &'a StoredBatch,
     state: &'a StateArgs,
     mode: &'a RunMode,
-    progress: Progress,
-    retries_failed: bool,
-    /// Whether an earlier process has printed output of tasks.
+    progress: ProgressDisplay,
+    retry_failed: bool,
+    /// Whether an earlier run of the batch has printed task output.
     has_printed: bool,
     smaller_tasks_hint: Option<&'static str>,
 }
 
-impl<'a> Display<'a> {
-    fn new(run: &Run<'a>, state: &'a StateArgs) -> Self {
-        let Run { handle, mode, ready, retries_failed, .. } = run;
-        let batch = ready.batch();
-        let directory = ready.directory();
-        let progress = Progress::new(batch, run.monitor());
+impl<'a> TerminalPresenter<'a> {
+    fn new(run: &BatchRun<'a>, state: &'a StateArgs) -> Self {
+        let BatchRun { handle, mode, prepared, retry_failed, .. } = run;
+        let batch = prepared.batch();
+        let directory = prepared.directory();
+        let progress = ProgressDisplay::new(batch, run.monitor());
         let is_download = matches!(mode, RunMode::Download(_));
-        if let Some(place) = place(batch).filter(|_| !(is_download && background::was_shown(directory.path()))) {
-            progress.say(&format!("titan: {place}"));
+        if let Some(summary) =
+            host_summary_line(batch).filter(|_| !(is_download && background::has_saved_stderr(directory.path())))
+        {
+            progress.print_info(&format!("titan: {summary}"));
         }
-        if !ready.is_new() && !is_download {
-            progress.say(&going_on(directory.id(), ready.past()));
+        if !prepared.is_new() && !is_download {
+            progress.print_info(&format_resume_message(directory.id(), prepared.recovered()));
         }
-        let prints = batch.kind != Kind::Kernel && !batch.printing.tasks.is_mute();
+        let prints_output = batch.kind != BatchKind::Kernel && !batch.output.mode.is_muted();
         Self {
             batch,
             directory,
-            stored: &handle.stored,
+            stored_batch: &handle.stored,
             state,
             mode,
             progress,
-            retries_failed: *retries_failed,
-            // A download prints everything from the handover on.
-            has_printed: prints && !is_download && ready.past().counts().completed > 0,
-            smaller_tasks_hint: smaller_tasks_hint(ready),
+            retry_failed: *retry_failed,
+            // A download prints all output since the batch was handed over to its hosts.
+            has_printed: prints_output && !is_download && prepared.recovered().counts().completed > 0,
+            smaller_tasks_hint: smaller_tasks_hint(prepared),
         }
     }
 
-    /// Returns a `titan` command about this batch, with `--batch-dir` as the user wrote it.
-    fn command(&self, arguments: &str) -> String {
-        let quoted = self.state.batch_dir.as_ref().map(|path| shell::for_paste(&[bytes_of(path).to_vec()]));
-        let option = quoted.map(|path| format!(" --batch-dir {}", String::from_utf8_lossy(&path)));
-        format!("titan {arguments}{} {}", option.unwrap_or_default(), self.stored.id)
+    /// Formats a `titan` command line for this batch, including `--batch-dir` as the user passed it.
+    fn format_command(&self, subcommand: &str) -> String {
+        let quoted_dir = self.state.batch_dir.as_ref().map(|path| shell::join_quoted(&[path_to_bytes(path).to_vec()]));
+        let batch_dir_option = quoted_dir.map(|path| format!(" --batch-dir {}", String::from_utf8_lossy(&path)));
+        format!("titan {subcommand}{} {}", batch_dir_option.unwrap_or_default(), self.stored_batch.id)
     }
 }
 
-impl Presenter for Display<'_> {
-    fn observer(&mut self) -> &mut dyn Observer {
+impl Presenter for TerminalPresenter<'_> {
+    fn observer(&mut self) -> &mut dyn BatchObserver {
         &mut self.progress
     }
 
-    fn tally(&self) -> &Tally {
+    fn tally(&self) -> &BatchTally {
         &self.progress.monitor.tally
     }
 
-    fn show(&self, level: Level, message: &str) {
+    fn show(&self, level: MessageLevel, message: &str) {
         match level {
-            Level::Info | Level::Warning => self.progress.say(&format!("titan: {message}")),
-            Level::Serious => self.progress.tell(&format!("titan: {message}")),
+            MessageLevel::Info | MessageLevel::Warning => self.progress.print_info(&format!("titan: {message}")),
+            MessageLevel::Critical => self.progress.print_always(&format!("titan: {message}")),
         }
     }
 
-    fn reporter(&mut self) -> Result<Box<dyn Reporter>, Error> {
-        background::leave_terminal(self.directory.path(), self.has_printed)?;
-        Ok(Box::new(TaskReporter::new(self.batch, self.directory, &self.progress, self.retries_failed)?))
+    fn take_reporter(&mut self) -> Result<Box<dyn ResultReporter>, Error> {
+        background::detach_from_terminal(self.directory.path(), self.has_printed)?;
+        Ok(Box::new(TaskReporter::new(self.batch, self.directory, &self.progress, self.retry_failed)?))
     }
 
     fn clear(&self) {
-        self.progress.clear();
+        self.progress.finish();
     }
 
     fn has_panicked(&self) -> bool {
-        bug::is_noticed()
+        panic_hook::has_panicked()
     }
 
-    fn finished(&self, summary: &Summary<'_>, ended: &Ended, is_final: bool) {
-        Epilogue { display: self, summary, ended, is_final }.show();
+    fn show_outcome(&self, summary: &RunSummary<'_>, report: &RunReport, is_final: bool) {
+        FinalReport { presenter: self, summary, run_report: report, is_final }.show();
     }
 }
 
-/// Shows how to reach a batch that has been detached.
-pub(crate) fn announce_detached(detached: &Detached, batch: &Stored) {
-    let names: Vec<String> = detached.replica_names().iter().map(|name| printable(name)).collect();
+/// Prints the managers of a newly detached batch, and the commands to follow or cancel it.
+pub(crate) fn announce_detached(record: &DetachRecord, batch: &StoredBatch) {
+    let names: Vec<String> = record.replica_names().iter().map(|name| printable(name)).collect();
     let managers = match &names[..] {
-        [first @ .., last] if !first.is_empty() => format!("{} and {last}", first.join(", ")),
+        [leading @ .., last] if !leading.is_empty() => format!("{} and {last}", leading.join(", ")),
         _ => names.concat(),
     };
-    tell::to_stderr(&format!(
+    stdio::print_stderr(&format!(
         "titan: batch {} is detached, managed by {managers}\n  download results:  {}\n  show progress:     {}\n  \
          cancel:            {}",
         batch.id,
@@ -184,27 +186,28 @@ pub(crate) fn announce_detached(detached: &Detached, batch: &Stored) {
     ));
 }
 
-/// Returns the line that says where the batch runs, if people want to see it.
-fn place(batch: &Batch) -> Option<String> {
-    let is_looked_at = io::IsTerminal::is_terminal(&io::stderr()) || batch.printing.verbosity.level() > 0;
-    match (&batch.place, &batch.kind) {
-        // For a command the hosts aren't named if nobody is looking, or if they are the default.
-        (place, Kind::Command) => place.clone().filter(|_| is_looked_at),
-        (Some(place), _) => Some(place.clone()),
-        (None, _) => Some(titan_spec::hosts::DEFAULT.to_owned()),
+/// Returns the line that describes the batch's hosts, or `None` if it should be omitted.
+fn host_summary_line(batch: &Batch) -> Option<String> {
+    let is_interactive_or_verbose = io::IsTerminal::is_terminal(&io::stderr()) || batch.output.verbosity.level() > 0;
+    match (&batch.host_summary, &batch.kind) {
+        // For `titan map`, omit the line if the hosts are the default. Otherwise, show it on a terminal or with
+        // `--verbose`.
+        (summary, BatchKind::Command) => summary.clone().filter(|_| is_interactive_or_verbose),
+        (Some(summary), _) => Some(summary.clone()),
+        (None, _) => Some(titan_spec::hosts::DEFAULT_HOST_SUMMARY.to_owned()),
     }
 }
 
-fn going_on(id: &BatchId, past: &Past) -> String {
-    let PastCounts { total, completed, is_growing, .. } = past.counts();
+fn format_resume_message(id: &BatchId, recovered: &RecoveredState) -> String {
+    let RecoveredCounts { total, completed, is_growing, .. } = recovered.counts();
     let total = if is_growing { "?".to_owned() } else { total.to_string() };
     format!("titan: resuming batch {id}: {completed} of {total} done")
 }
 
-/// Returns advice for when every slot has too little memory.
-fn smaller_tasks_hint(ready: &Ready<'_>) -> Option<&'static str> {
-    ready.jobs().iter().find_map(|job| match &job.tasks {
-        ReadyTasks::Kernel(plan) => Some(plan.smaller_tasks_hint()),
-        ReadyTasks::Command(_) | ReadyTasks::Kernels(_) | ReadyTasks::Parts(_) => None,
+/// Returns the kernel's advice on making tasks smaller, for use if no host has enough memory.
+fn smaller_tasks_hint(prepared: &PreparedBatch<'_>) -> Option<&'static str> {
+    prepared.jobs().iter().find_map(|job| match &job.tasks {
+        PreparedTasks::Kernel(plan) => Some(plan.smaller_tasks_hint()),
+        PreparedTasks::Command(_) | PreparedTasks::KernelArray(_) | PreparedTasks::Parts(_) => None,
     })
 }

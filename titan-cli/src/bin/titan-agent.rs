@@ -1,4 +1,6 @@
-//! The agent alone, which Titan uploads to hosts that only run tasks. It is in this package so that `cargo install` provides it.
+//! The standalone agent, which Titan uploads to hosts that only run tasks.
+//!
+//! It is part of this package so that `cargo install` installs it along with `titan`.
 
 use std::env;
 use std::process::ExitCode;
@@ -10,8 +12,8 @@ fn main() -> ExitCode {
     match env::args_os().nth(1).unwrap_or_default().to_str() {
         Some("agent") => titan_agent::main(),
         Some("--version" | "-V") => {
-            // This also keeps the hash in the executable, where Titan looks for it.
-            println!("titan-agent {} (protocol {PROTOCOL_VERSION}, sources {SOURCE_HASH})", titan_agent::build());
+            // Printing the hash also embeds it in the executable, where Titan looks for it to identify the agent.
+            println!("titan-agent {} (protocol {PROTOCOL_VERSION}, sources {SOURCE_HASH})", titan_agent::build_id());
             ExitCode::SUCCESS
         }
         _ => {

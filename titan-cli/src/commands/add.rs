@@ -5,31 +5,33 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use titan_config::Error;
-use titan_config::text::{counted, printable};
+use titan_config::text::{pluralize, printable};
 use titan_config::units::human_size;
-use titan_config::values::combine::Values;
-use titan_config::values::header::Header;
-use titan_spec::batch::{Batch, Job, Lists, Source, SourceKind, Values as JobValues};
-use titan_store::intake::Intake;
-use titan_store::request::{MAX_REQUEST_BYTES, added_bytes};
+use titan_config::values::combine::ValueRow;
+use titan_config::values::header::TableHeader;
+use titan_spec::batch::{Batch, Job, JobValues, ListSource, ListSourceKind, ValueLists};
+use titan_store::request::{MAX_REQUEST_BYTES, encoded_row_bytes};
+use titan_store::saved_pipe::SavedPipe;
 use titan_store::values;
 
-use super::control::Target;
+use super::control::TargetBatchArgs;
 use super::map::{lists, sources};
-use crate::exit::Failure;
-use crate::tell::warnings;
+use crate::exit::CliError;
+use crate::stdio::warning_handler;
 
-/// Limits on what one command adds.
+/// Maximum number of tasks that one `titan add` command may add.
 const MAX_TASKS: usize = 1_000_000;
+/// Maximum total size of the values that one `titan add` command may add.
 const MAX_BYTES: usize = 256 << 20;
-const ATTEMPT: &str = "add values to";
+/// Describes the operation in error messages, as in "cannot add values to batch k3f9".
+const OPERATION: &str = "add values to";
 
 /// Add values to a running map
 #[derive(Debug, Args)]
 #[command(after_help = ADD_EXAMPLES)]
 pub(crate) struct AddArgs {
     #[command(flatten)]
-    target: Target,
+    target: TargetBatchArgs,
     /// Read values from a file, one per line ('-' is stdin)
     #[arg(short, long = "arg-file", value_name = "FILE")]
     arg_files: Vec<PathBuf>,
@@ -47,27 +49,28 @@ Examples:
 The values are read with the map's options, such as --csv, -N and -0, and run after its own.
 Put -- before values that start with a dash.";
 
-pub(super) fn run(args: &AddArgs) -> Result<u8, Failure> {
-    let handle = args.target.find()?;
+pub(super) fn run(args: &AddArgs) -> Result<u8, CliError> {
+    let handle = args.target.find_batch()?;
     let batch = handle.partial_specification()?.batch;
-    let in_context = |error: Error| Error {
-        problem: format!("cannot {ATTEMPT} batch {}: {}", handle.stored.id, error.problem),
+    let with_context = |error: Error| Error {
+        problem: format!("cannot {OPERATION} batch {}: {}", handle.stored.id, error.problem),
         ..error
     };
-    let original = map_of(&batch).map_err(in_context)?;
-    let sources = sources(args, original).map_err(in_context)?;
-    let (lists, intake) = lists::open_pipes(Lists { sources, ..original.clone() }, MAX_BYTES as u64)?;
-    let values = read(&lists, intake.as_ref()).map_err(in_context)?;
-    if values.is_empty() {
-        return Err(in_context(Error::usage("the input has no values")).into());
+    let existing_lists = value_lists_of_map(&batch).map_err(with_context)?;
+    let sources = parse_sources(args, existing_lists).map_err(with_context)?;
+    let (lists, pipe) = lists::open_pipes(ValueLists { sources, ..existing_lists.clone() }, MAX_BYTES as u64)?;
+    let rows = read_rows(&lists, pipe.as_ref()).map_err(with_context)?;
+    if rows.is_empty() {
+        return Err(with_context(Error::usage("the input has no values")).into());
     }
-    handle.add_values(ATTEMPT, &batch, &values)?;
-    args.target.confirm(&handle, "add", &format!("added {}", counted(values.len() as u64, "task")))
+    handle.add_values(OPERATION, &batch, &rows)?;
+    args.target.print_confirmation(&handle, "add", &format!("added {}", pluralize(rows.len() as u64, "task")))
 }
 
-fn map_of(batch: &Batch) -> Result<&Lists, Error> {
+/// Returns the batch's value lists. Fails if the batch is not a map over values.
+fn value_lists_of_map(batch: &Batch) -> Result<&ValueLists, Error> {
     match &batch.jobs[..] {
-        [Job { values: JobValues::Lists(lists), .. }] if lists.splitting.is_none() => Ok(lists),
+        [Job { values: JobValues::Lists(lists), .. }] if lists.split_rules.is_none() => Ok(lists),
         _ => Err(Error::usage("it is not a map over values").with_hint(
             "start another batch; 'titan add' does not work with batch files, 'titan run', --pipe, --pipepart or \
              --each-host",
@@ -75,63 +78,73 @@ fn map_of(batch: &Batch) -> Result<&Lists, Error> {
     }
 }
 
-/// Returns the sources on the command line, which must be as many as the map has.
-fn sources(args: &AddArgs, original: &Lists) -> Result<Vec<Source>, Error> {
-    let source = |kind| Source { kind, is_linked: false };
-    let (plain, separated) = sources::split(&args.values, OsStr::new(":::"), None);
-    let mut all: Vec<Source> = args.arg_files.iter().map(|name| source(SourceKind::File(name.clone()))).collect();
-    if !plain.is_empty() {
-        all.push(source(SourceKind::Values(plain.into_iter().map(OsString::into_encoded_bytes).collect())));
+/// Returns the value sources given on the command line. Fails if the map has a different number of sources.
+fn parse_sources(args: &AddArgs, existing_lists: &ValueLists) -> Result<Vec<ListSource>, Error> {
+    let unlinked_source = |kind| ListSource { kind, is_linked: false };
+    let (positional_values, separated_sources) = sources::split_command(&args.values, OsStr::new(":::"), None);
+    let mut new_sources: Vec<ListSource> =
+        args.arg_files.iter().map(|path| unlinked_source(ListSourceKind::File(path.clone()))).collect();
+    if !positional_values.is_empty() {
+        new_sources.push(unlinked_source(ListSourceKind::Values(
+            positional_values.into_iter().map(OsString::into_encoded_bytes).collect(),
+        )));
     }
-    all.extend(separated);
-    if all.is_empty() {
-        all.push(source(SourceKind::File("-".into())));
+    new_sources.extend(separated_sources);
+    if new_sources.is_empty() {
+        new_sources.push(unlinked_source(ListSourceKind::File("-".into())));
     }
-    if original.reading.skips_empty {
-        sources::remove_empty(&mut all);
+    if existing_lists.read_options.skips_empty {
+        sources::remove_empty_values(&mut new_sources);
     }
-    let wanted = original.sources.len();
-    if all.len() != wanted {
-        let has = counted(wanted as u64, "input source");
-        let given = all.len();
-        let hint = format!("pass the values of each source: titan add BATCH{}", " ::: VALUE…".repeat(wanted));
-        return Err(Error::usage(format!("the map has {has}, not {given}")).with_hint(hint));
+    let expected_count = existing_lists.sources.len();
+    if new_sources.len() != expected_count {
+        let expected_label = pluralize(expected_count as u64, "input source");
+        let actual_count = new_sources.len();
+        let hint = format!("pass the values of each source: titan add BATCH{}", " ::: VALUE…".repeat(expected_count));
+        return Err(Error::usage(format!("the map has {expected_label}, not {actual_count}")).with_hint(hint));
     }
-    all.iter_mut().zip(&original.sources).for_each(|(source, own)| source.is_linked |= own.is_linked);
-    Ok(all)
+    new_sources
+        .iter_mut()
+        .zip(&existing_lists.sources)
+        .for_each(|(source, existing_source)| source.is_linked |= existing_source.is_linked);
+    Ok(new_sources)
 }
 
-/// Reads the values of all tasks, so that a bad one adds none.
-fn read(lists: &Lists, pipe: Option<&Intake>) -> Result<Vec<Values>, Error> {
-    pipe.into_iter().for_each(Intake::set_dry_run);
-    let tasks = values::open(lists, Path::new(""), pipe, &warnings(true))?;
-    check_header(lists, &tasks.headers)?;
-    let mut all = Vec::new();
-    let mut bytes = 0;
-    for values in tasks.problem.map(Err).into_iter().chain(tasks.values) {
-        let values = values?;
-        if added_bytes(&values) > MAX_REQUEST_BYTES {
-            let number = all.len() + 1;
-            return Err(Error::usage(format!("the values of added task {number} are too long for a command line")));
+/// Reads and validates every row up front, so that no task is added if any value is invalid.
+fn read_rows(lists: &ValueLists, pipe: Option<&SavedPipe>) -> Result<Vec<ValueRow>, Error> {
+    pipe.into_iter().for_each(SavedPipe::set_dry_run);
+    let task_inputs = values::open(lists, Path::new(""), pipe, &warning_handler(true))?;
+    check_header(lists, &task_inputs.headers)?;
+    let mut rows = Vec::new();
+    let mut total_bytes = 0;
+    for row in task_inputs.early_error.map(Err).into_iter().chain(task_inputs.values) {
+        let row = row?;
+        if encoded_row_bytes(&row) > MAX_REQUEST_BYTES {
+            let task_number = rows.len() + 1;
+            return Err(Error::usage(format!(
+                "the values of added task {task_number} are too long for a command line"
+            )));
         }
-        bytes += added_bytes(&values);
-        if all.len() == MAX_TASKS || bytes > MAX_BYTES {
-            let problem = format!("the values exceed {MAX_TASKS} tasks or {}", human_size(MAX_BYTES as u64));
-            return Err(Error::usage(problem).with_hint("add them in parts, or start another batch"));
+        total_bytes += encoded_row_bytes(&row);
+        if rows.len() == MAX_TASKS || total_bytes > MAX_BYTES {
+            let message = format!("the values exceed {MAX_TASKS} tasks or {}", human_size(MAX_BYTES as u64));
+            return Err(Error::usage(message).with_hint("add them in parts, or start another batch"));
         }
-        all.push(values);
+        rows.push(row);
     }
-    Ok(all)
+    Ok(rows)
 }
 
-/// The command refers to columns by position, so other names or another order would run the wrong commands.
-fn check_header(lists: &Lists, headers: &[Header]) -> Result<(), Error> {
-    let names: Vec<Vec<u8>> = headers.iter().flat_map(Header::names).cloned().collect();
-    if lists.names.is_empty() || names.is_empty() || names == lists.names {
+/// Checks that the new values have the same header as the map.
+///
+/// The map's command refers to columns by position, so renamed or reordered columns would run the wrong commands.
+fn check_header(lists: &ValueLists, headers: &[TableHeader]) -> Result<(), Error> {
+    let names: Vec<Vec<u8>> = headers.iter().flat_map(TableHeader::names).cloned().collect();
+    if lists.column_names.is_empty() || names.is_empty() || names == lists.column_names {
         return Ok(());
     }
-    let [wanted, found] =
-        [&lists.names, &names].map(|names| printable(&String::from_utf8_lossy(&names.join(&b", "[..]))));
-    let error = Error::usage(format!("the header has the columns '{found}', but the map has '{wanted}'"));
+    let [expected, actual] =
+        [&lists.column_names, &names].map(|names| printable(&String::from_utf8_lossy(&names.join(&b", "[..]))));
+    let error = Error::usage(format!("the header has the columns '{actual}', but the map has '{expected}'"));
     Err(error.with_hint("start the values with the same header as the map's"))
 }

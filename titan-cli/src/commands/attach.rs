@@ -1,4 +1,4 @@
-//! `titan attach`: shows a batch that runs without a terminal, as if it ran here.
+//! `titan attach`: shows the output and progress of a detached batch as if it were running in the foreground.
 
 use std::io::{self, IsTerminal};
 use std::os::fd::AsFd;
@@ -11,25 +11,25 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use rustix::process::{Pid, test_kill_process};
-use titan_control::client::{self};
+use titan_control::client;
 use titan_lifecycle::BatchHandle;
-use titan_lifecycle::output_files::ELSEWHERE;
-use titan_store::detached::Detached;
-use titan_store::ended::BatchState;
-use titan_store::lock::Holder;
-use titan_store::view::View;
-use titan_store::{Store, Stored, lock};
+use titan_lifecycle::output_files::DIRECT_DELIVERY_MARKER;
+use titan_store::detached::DetachRecord;
+use titan_store::end_marker::BatchLifecycle;
+use titan_store::lock::LockHolder;
+use titan_store::view::BatchView;
+use titan_store::{BatchStore, StoredBatch, lock};
 use tokio::sync::oneshot;
 
 use super::frontend;
-use super::status::tell_that_it_runs;
-use crate::exit::{self, Failure};
+use super::status::report_still_running;
+use crate::exit::{self, CliError};
 use crate::host_options::HostOptions;
 use crate::options::StateArgs;
-use crate::output::replay::Replay;
-use crate::progress::Watched;
-use crate::signals::Signals;
-use crate::{background, tell};
+use crate::output::replay::OutputReplay;
+use crate::progress::AttachedProgress;
+use crate::signals::SignalListener;
+use crate::{background, stdio};
 
 /// Attach to a detached batch: show its output and progress, and download its results
 #[derive(Debug, Args)]
@@ -60,202 +60,222 @@ You can attach any number of times, even after the batch has finished. Ctrl-C de
 without stopping the batch. If the output is redirected, the next titan attach then continues
 where this one stopped. titan attach exits with the exit code of the batch.";
 
-/// Time between two looks for more.
-const LOOK_SPAN: Duration = Duration::from_millis(100);
-/// Longest time between the end of a batch and that of its titan, and between two looks for that.
-const LAST_SPAN: Duration = Duration::from_secs(2);
-const LAST_LOOK_SPAN: Duration = Duration::from_millis(5);
-/// Time that an interrupted viewer gets to finish a write to a terminal or a disk.
+/// Interval between checks for new output.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum time to wait for a titan process to exit after it has released the batch lock.
+const PROCESS_EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+const PROCESS_EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Maximum time to wait, after a signal, for the viewer to finish its current write.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
-/// A download hears of the viewer's progress in steps of this size.
-const REPORT_BYTES: u64 = 1 << 20;
+/// The viewer reports its progress to the download process in steps of this size.
+const REPORT_STEP_BYTES: u64 = 1 << 20;
 
-pub(super) fn run(args: &AttachArgs) -> Result<u8, Failure> {
+pub(super) fn run(args: &AttachArgs) -> Result<u8, CliError> {
     let batch_dir = args.state.batch_dir.as_deref();
-    let store = Store::existing(batch_dir)?;
-    let last_taken = |batch: &Stored| std::fs::metadata(batch.path.join("lock")).and_then(|data| data.modified()).ok();
+    let store = BatchStore::locate_existing(batch_dir)?;
+    let last_locked_at =
+        |batch: &StoredBatch| std::fs::metadata(batch.path.join("lock")).and_then(|metadata| metadata.modified()).ok();
     let batch = match &args.batch {
         _ if !args.hosts.is_empty() => {
             let cluster = HostOptions { hosts: args.hosts.clone(), ..HostOptions::default() }.select()?.cluster;
             BatchHandle::adopt(&store, &cluster, args.batch.as_deref().unwrap_or_default(), frontend::terminal())?
                 .stored
         }
-        Some(word) => store.named(word)?,
-        // The one that a titan has begun or gone on with last.
-        None => store.list().into_iter().filter(background::is_detached).max_by_key(last_taken).ok_or_else(|| {
-            let hint = "start one with 'titan map --detach', or list all batches with 'titan batches'";
-            Failure::hinted(exit::USAGE, "no detached batch found", hint)
-        })?,
+        Some(name) => store.resolve(name)?,
+        // Default to the detached batch that was started or resumed most recently.
+        None => {
+            store.list().into_iter().filter(background::is_detached).max_by_key(last_locked_at).ok_or_else(|| {
+                let hint = "start one with 'titan map --detach', or list all batches with 'titan batches'";
+                CliError::with_hint(exit::USAGE, "no detached batch found", hint)
+            })?
+        }
     };
-    if background::is_here() {
-        return download(&frontend::handle(batch), &args.state);
+    if background::is_background_process() {
+        return download(&frontend::batch_handle(batch), &args.state);
     }
     if !background::is_detached(&batch) {
-        let problem = format!("cannot attach to batch {}: it was not started with --detach", batch.id);
+        let message = format!("cannot attach to batch {}: it was not started with --detach", batch.id);
         let hint = format!(
             "follow its progress with '{}', or show task output with '{} TASK'",
             batch.command("status -f"),
             batch.command("logs")
         );
-        return Err(Failure::hinted(exit::USAGE, problem, hint));
+        return Err(CliError::with_hint(exit::USAGE, message, hint));
     }
-    if batch.path.join(ELSEWHERE).exists() {
-        tell::to_stderr(&format!(
+    if batch.path.join(DIRECT_DELIVERY_MARKER).exists() {
+        stdio::print_stderr(&format!(
             "titan: part of batch {0} ran without --detach, so the output of that part is not shown; view that output \
              with: titan logs {0} TASK",
             batch.id
         ));
     }
-    if titan_launch::prompt::is_enabled() && io::stderr().is_terminal() && Detached::of(&batch.path).is_some() {
-        // The download runs without a terminal, so any prompt has to come first.
-        titan_engine::runtime::block_on(async { client::Client::new(&batch).status().await.map(drop) })?;
+    if titan_launch::prompt::is_enabled() && io::stderr().is_terminal() && DetachRecord::read(&batch.path).is_some() {
+        // The download process has no terminal, so connect now to trigger any SSH prompts.
+        titan_engine::runtime::block_on(async { client::BatchClient::new(&batch).status().await.map(drop) })?;
     }
     let progress = (!args.quiet && io::stderr().is_terminal()).then(|| {
-        let name = batch.heading.as_ref().map_or("", |heading| heading.name.as_str());
-        Arc::new(Mutex::new(Watched::new(name)))
+        let name = batch.header.as_ref().map_or("", |header| header.name.as_str());
+        Arc::new(Mutex::new(AttachedProgress::new(name)))
     });
-    let watch = Watch {
+    let viewer = BatchViewer {
         batch,
         batch_dir: batch_dir.map(Path::to_owned),
         is_quiet: args.quiet,
         progress,
         is_stopped: Arc::default(),
     };
-    titan_engine::runtime::block_on(show(watch))
+    titan_engine::runtime::block_on(run_viewer(viewer))
 }
 
-/// Downloads and delivers the results of a detached batch, as long as the process that started this one is attached.
-fn download(batch: &BatchHandle, state: &StateArgs) -> Result<u8, Failure> {
-    background::follow_viewer().map_err(|error| tell::failure(&error))?;
-    let Some(open) = batch.attach()? else { return Ok(exit::SUCCESS) };
-    let stderr = io::stderr().as_fd().try_clone_to_owned().map_err(|error| tell::failure(&error))?;
-    let result = crate::batch::run(open, state);
-    if result.is_err() && batch.is_on_hosts() {
-        // The error is not part of the batch's output: later viewers must not replay it, and the disk may have no room for it.
-        let _ = rustix::stdio::dup2_stderr(stderr);
+/// Downloads the results of a detached batch. Runs in a child process of the viewer, and stops when the viewer exits.
+fn download(batch: &BatchHandle, state: &StateArgs) -> Result<u8, CliError> {
+    background::monitor_viewer().map_err(|error| stdio::stdout_error(&error))?;
+    let Some(open_batch) = batch.attach()? else { return Ok(exit::SUCCESS) };
+    let original_stderr = io::stderr().as_fd().try_clone_to_owned().map_err(|error| stdio::stdout_error(&error))?;
+    let result = crate::batch::run(open_batch, state);
+    if result.is_err() && batch.is_detached() {
+        // Report the error on the original stderr instead of saving it with the batch's output. Later viewers must not
+        // replay the error, and the disk may be full.
+        let _ = rustix::stdio::dup2_stderr(original_stderr);
     }
     Ok(result?)
 }
 
-/// A batch that is looked at.
+/// Replays the saved output of a detached batch and follows new output.
 #[derive(Clone)]
-struct Watch {
-    batch: Stored,
-    /// Folder that was chosen for batches.
+struct BatchViewer {
+    batch: StoredBatch,
+    /// The value of `--batch-dir`, which is passed on to the download process.
     batch_dir: Option<PathBuf>,
     is_quiet: bool,
-    progress: Option<Arc<Mutex<Watched>>>,
+    progress: Option<Arc<Mutex<AttachedProgress>>>,
     is_stopped: Arc<AtomicBool>,
 }
 
-/// Shows a batch until it ends, or a signal says that the user has seen enough.
-async fn show(watch: Watch) -> Result<u8, Failure> {
-    let mut signals = Signals::listen()?;
-    let Watch { batch, progress, is_stopped, .. } = watch.clone();
-    let (sender, mut ended) = oneshot::channel();
-    // A thread of its own, because a terminal can block it.
-    let follow = move || drop(sender.send(watch.follow()));
-    thread::Builder::new().name("follow".to_owned()).spawn(follow).map_err(|error| tell::failure(&error))?;
+/// Runs the viewer until the batch finishes or a signal arrives, and returns the exit code.
+async fn run_viewer(viewer: BatchViewer) -> Result<u8, CliError> {
+    let mut signals = SignalListener::install()?;
+    let BatchViewer { batch, progress, is_stopped, .. } = viewer.clone();
+    let (sender, mut receiver) = oneshot::channel();
+    // Use a dedicated thread, because writes to the terminal can block.
+    let follow = move || drop(sender.send(viewer.follow()));
+    thread::Builder::new().name("follow".to_owned()).spawn(follow).map_err(|error| stdio::stdout_error(&error))?;
     tokio::select! {
-        ended = &mut ended => ended.unwrap_or(Ok(None)).map(|code| code.unwrap_or(exit::BUG)),
-        ending = signals.next() => {
+        result = &mut receiver => result.unwrap_or(Ok(None)).map(|code| code.unwrap_or(exit::BUG)),
+        reason = signals.next() => {
             is_stopped.store(true, Ordering::Relaxed);
-            if let Ok(Ok(Ok(Some(code)))) = tokio::time::timeout(STOP_TIMEOUT, ended).await {
+            if let Ok(Ok(Ok(Some(code)))) = tokio::time::timeout(STOP_TIMEOUT, receiver).await {
                 return Ok(code);
             }
             if let Some(Ok(progress)) = progress.as_ref().map(|progress| progress.try_lock()) {
-                progress.leave(ending);
+                progress.finish_after_signal(reason);
             }
-            if View::of(&batch).is_ok_and(|view| view.end.is_some()) {
-                tell::to_stderr(&format!("titan: batch {} has finished; get its remaining output with: {}", batch.id, batch.command("attach")));
+            if BatchView::load(&batch).is_ok_and(|view| view.last_exit.is_some()) {
+                stdio::print_stderr(&format!("titan: batch {} has finished; get its remaining output with: {}", batch.id, batch.command("attach")));
             } else {
-                tell_that_it_runs(&batch);
+                report_still_running(&batch);
             }
-            Ok(exit::of_ending(ending))
+            Ok(exit::for_shutdown(reason))
         }
     }
 }
 
-impl Watch {
-    /// Returns the exit code, or `None` if it was stopped.
-    fn follow(&self) -> Result<Option<u8>, Failure> {
+impl BatchViewer {
+    /// Prints output until the batch exits, and returns its exit code. Returns `None` if the viewer is stopped first.
+    fn follow(&self) -> Result<Option<u8>, CliError> {
         let Self { batch, is_quiet, progress, .. } = self;
-        let (mut replay, messages) = Replay::open(&batch.path, *is_quiet).map_err(|error| tell::failure(&error))?;
-        messages.iter().for_each(|message| tell::to_stderr(message));
-        let with = |act: &dyn Fn(&mut Watched)| {
+        let (mut replay, messages) =
+            OutputReplay::open(&batch.path, *is_quiet).map_err(|error| stdio::stdout_error(&error))?;
+        messages.iter().for_each(|message| stdio::print_stderr(message));
+        let with_progress = |update: &dyn Fn(&mut AttachedProgress)| {
             if let Some(Ok(mut progress)) = progress.as_ref().map(|progress| progress.lock()) {
-                act(&mut progress);
+                update(&mut progress);
             }
         };
-        let mut holder = None;
-        let mut fetcher = None;
-        let mut reported = [0; 2];
+        let mut lock_holder = None;
+        let mut downloader = None;
+        let mut reported_bytes = [0; 2];
         loop {
-            // Looked at first: what was written before the end is read after it.
-            let is_detached = Detached::of(&batch.path).is_some();
-            if is_detached && fetcher.is_none() && lock::holder(&batch.path).is_none() {
-                // It ends with this process, which holds its stdin.
-                fetcher =
-                    Some(background::fetch(batch, self.batch_dir.as_deref()).map_err(|error| tell::failure(&error))?);
+            // Check whether the batch is running before reading its output, so that the last iteration sees all of the
+            // output.
+            let is_detached = DetachRecord::read(&batch.path).is_some();
+            if is_detached && downloader.is_none() && lock::batch_holder(&batch.path).is_none() {
+                // The download process exits when this process does, because its stdin is then closed.
+                downloader = Some(
+                    background::spawn_download(batch, self.batch_dir.as_deref())
+                        .map_err(|error| stdio::stdout_error(&error))?,
+                );
             }
-            let fetched = fetcher.as_mut().map(Child::try_wait).transpose().map_err(|error| tell::failure(&error))?;
-            let view = View::of(batch)?;
-            let is_running = match &fetched {
-                Some(ended) => ended.is_none(),
-                None => is_detached || view.state == BatchState::Running || lock::holder(&batch.path).is_some(),
+            let download_status =
+                downloader.as_mut().map(Child::try_wait).transpose().map_err(|error| stdio::stdout_error(&error))?;
+            let view = BatchView::load(batch)?;
+            let is_running = match &download_status {
+                Some(exit_status) => exit_status.is_none(),
+                None => {
+                    is_detached || view.state == BatchLifecycle::Running || lock::batch_holder(&batch.path).is_some()
+                }
             };
             if !is_running {
-                holder.take().iter().for_each(wait_for_last_words);
+                lock_holder.take().iter().for_each(wait_for_process_exit);
             }
-            let mut continues = |replay: &Replay| {
-                let viewed = replay.consumed_bytes().map(|bytes| bytes - bytes % REPORT_BYTES);
-                if let Some(fetcher) = fetcher.as_mut().filter(|_| viewed != reported) {
-                    background::report_viewed(fetcher, viewed);
-                    reported = viewed;
+            let mut should_continue = |replay: &OutputReplay| {
+                let viewed_bytes = replay.consumed_bytes().map(|bytes| bytes - bytes % REPORT_STEP_BYTES);
+                if let Some(downloader) = downloader.as_mut().filter(|_| viewed_bytes != reported_bytes) {
+                    background::report_viewed_bytes(downloader, viewed_bytes);
+                    reported_bytes = viewed_bytes;
                 }
                 !self.is_stopped.load(Ordering::Relaxed)
             };
-            let before = replay.consumed_bytes()[0];
+            let stdout_start_offset = replay.consumed_bytes()[0];
             if replay.has_more() {
-                with(&|progress| progress.make_room());
-                replay.copy(&mut continues).map_err(|error| tell::failure(&error))?;
+                with_progress(&|progress| progress.erase());
+                replay.copy(&mut should_continue).map_err(|error| stdio::stdout_error(&error))?;
             }
-            if !continues(&replay) {
+            if !should_continue(&replay) {
                 return Ok(None);
             }
             if !is_running {
-                with(&|progress| progress.end());
-                if let Some(ended) = fetched.flatten().filter(|_| view.end.is_none() || !view.managers.is_empty()) {
-                    return Ok(Some(background::code(ended)));
+                with_progress(&|progress| progress.finish());
+                if let Some(exit_status) =
+                    download_status.flatten().filter(|_| view.last_exit.is_none() || !view.manager_hosts.is_empty())
+                {
+                    return Ok(Some(background::shell_exit_code(exit_status)));
                 }
-                if view.state != BatchState::Interrupted {
+                if view.state != BatchLifecycle::Interrupted {
                     replay.rewind();
                 }
-                let code = view.end.map(|end| end.exit_code).or_else(|| background::saved_exit_code(&batch.path));
+                let code = view
+                    .last_exit
+                    .map(|last_exit| last_exit.exit_code)
+                    .or_else(|| background::saved_exit_code(&batch.path));
                 let code = code.unwrap_or(exit::TASKS_FAILED);
-                if view.state == BatchState::Interrupted && view.end.is_none() {
-                    let way = batch.way_on(" --detach");
-                    tell::to_stderr(&format!("titan: batch {} was interrupted; resume with: {way}", batch.id));
+                if view.state == BatchLifecycle::Interrupted && view.last_exit.is_none() {
+                    let resume_command = batch.resume_command(" --detach");
+                    stdio::print_stderr(&format!(
+                        "titan: batch {} was interrupted; resume with: {resume_command}",
+                        batch.id
+                    ));
                 }
-                let is_whole = view.state != BatchState::Interrupted && !batch.path.join(ELSEWHERE).exists();
-                return Ok(Some(if is_whole { code } else { code.max(exit::TASKS_FAILED) }));
+                let is_output_complete =
+                    view.state != BatchLifecycle::Interrupted && !batch.path.join(DIRECT_DELIVERY_MARKER).exists();
+                return Ok(Some(if is_output_complete { code } else { code.max(exit::TASKS_FAILED) }));
             }
-            holder = lock::holder(&batch.path);
-            with(&|progress| progress.show(&view.live));
-            // A fast download would have to wait for this viewer.
-            if replay.consumed_bytes()[0] - before < REPORT_BYTES {
-                thread::sleep(LOOK_SPAN);
+            lock_holder = lock::batch_holder(&batch.path);
+            with_progress(&|progress| progress.update(&view.progress));
+            // Skip the sleep while output is arriving quickly, so that the viewer does not throttle the download.
+            if replay.consumed_bytes()[0] - stdout_start_offset < REPORT_STEP_BYTES {
+                thread::sleep(POLL_INTERVAL);
             }
         }
     }
 }
 
-/// Waits until a titan that has left its batch has ended: its last words may be an error.
-fn wait_for_last_words(holder: &Holder) {
-    let Some(pid) = i32::try_from(holder.pid).ok().and_then(Pid::from_raw) else { return };
-    let is_here = rustix::system::uname().nodename().to_string_lossy() == holder.host;
-    let until = Instant::now() + LAST_SPAN;
-    while is_here && Instant::now() < until && test_kill_process(pid).is_ok() {
-        thread::sleep(LAST_LOOK_SPAN);
+/// Waits for the previous lock holder to exit, because it may still write a final error message.
+fn wait_for_process_exit(lock_holder: &LockHolder) {
+    let Some(pid) = i32::try_from(lock_holder.pid).ok().and_then(Pid::from_raw) else { return };
+    let is_local = rustix::system::uname().nodename().to_string_lossy() == lock_holder.host;
+    let deadline = Instant::now() + PROCESS_EXIT_TIMEOUT;
+    while is_local && Instant::now() < deadline && test_kill_process(pid).is_ok() {
+        thread::sleep(PROCESS_EXIT_POLL_INTERVAL);
     }
 }

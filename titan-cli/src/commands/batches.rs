@@ -1,17 +1,17 @@
-//! `titan batches`: lists all batches, the newest first.
+//! `titan batches`: lists all batches, newest first.
 
 use std::time::Duration;
 
 use clap::Args;
 use serde_json::json;
-use titan_config::text::{cut, printable};
+use titan_config::text::{printable, truncate_chars};
 use titan_config::units::human_duration;
-use titan_store::view::Brief;
-use titan_store::{Store, Stored, now_ms};
+use titan_store::view::BatchOverview;
+use titan_store::{BatchStore, StoredBatch, now_ms};
 
-use super::hosts::aligned;
-use super::status::{ask_all, time};
-use crate::exit::Failure;
+use super::hosts::align_columns;
+use super::status::{refresh_detached_statuses, timestamp_json};
+use crate::exit::CliError;
 use crate::options::StateArgs;
 
 /// List running, interrupted and finished batches
@@ -27,61 +27,65 @@ pub(crate) struct BatchesArgs {
     json: bool,
 }
 
-/// Most characters of a batch's command that are shown in its line.
+/// Maximum width of the COMMAND column.
 const MAX_COMMAND_CHARS: usize = 60;
 
-pub(super) fn run(args: &BatchesArgs) -> Result<u8, Failure> {
-    let store = Store::existing(args.state.batch_dir.as_deref())?;
+pub(super) fn run(args: &BatchesArgs) -> Result<u8, CliError> {
+    let store = BatchStore::locate_existing(args.state.batch_dir.as_deref())?;
     let batches = store.list();
-    ask_all(&batches)?;
-    let batches: Vec<(Stored, Option<Brief>)> =
-        batches.into_iter().map(|batch| (Brief::of(&batch), batch)).map(|(brief, batch)| (batch, brief)).collect();
+    refresh_detached_statuses(&batches)?;
+    let batches: Vec<(StoredBatch, Option<BatchOverview>)> = batches
+        .into_iter()
+        .map(|batch| (BatchOverview::load(&batch), batch))
+        .map(|(overview, batch)| (batch, overview))
+        .collect();
     if args.json {
-        let objects: Vec<_> = batches.iter().map(|(batch, brief)| object(batch, brief.as_ref())).collect();
-        return crate::tell::print_json("batches", json!({ "batches": objects }));
+        let objects: Vec<_> = batches.iter().map(|(batch, overview)| batch_json(batch, overview.as_ref())).collect();
+        return crate::stdio::print_json("batches", json!({ "batches": objects }));
     }
     if batches.is_empty() {
-        crate::tell::to_stderr("titan: no batches found");
+        crate::stdio::print_stderr("titan: no batches found");
         return Ok(crate::exit::SUCCESS);
     }
-    crate::tell::print(table(&batches))
+    crate::stdio::print(format_table(&batches))
 }
 
-fn object(batch: &Stored, brief: Option<&Brief>) -> serde_json::Value {
-    let heading = batch.heading.clone().unwrap_or_default();
+fn batch_json(batch: &StoredBatch, overview: Option<&BatchOverview>) -> serde_json::Value {
+    let header = batch.header.clone().unwrap_or_default();
     json!({
         "batch": batch.id.as_str(),
-        "name": heading.name,
-        "command": heading.shown,
-        "state": brief.map(|brief| brief.state.word()),
-        "started": time(heading.began_ms),
-        "began": time(heading.began_ms),
-        "exit_code": brief.and_then(|brief| brief.exit_code),
-        "tasks": brief.map(|brief| json!({
-            "total": brief.total, "growing": brief.is_growing, "completed": brief.completed, "failed": brief.failed,
+        "name": header.name,
+        "command": header.command_line,
+        "state": overview.map(|overview| overview.state.as_str()),
+        "started": timestamp_json(header.started_at_ms),
+        "began": timestamp_json(header.started_at_ms),
+        "exit_code": overview.and_then(|overview| overview.exit_code),
+        "tasks": overview.map(|overview| json!({
+            "total": overview.total, "growing": overview.is_growing, "completed": overview.completed, "failed": overview.failed,
         })),
         "directory": batch.path.display().to_string(),
     })
 }
 
-fn table(batches: &[(Stored, Option<Brief>)]) -> String {
-    let done = |brief: &Option<Brief>| match brief {
-        Some(Brief { completed, is_growing: true, .. }) => format!("{completed}/?"),
-        Some(Brief { completed, total, .. }) => format!("{completed}/{total}"),
+fn format_table(batches: &[(StoredBatch, Option<BatchOverview>)]) -> String {
+    let format_done = |overview: &Option<BatchOverview>| match overview {
+        Some(BatchOverview { completed, is_growing: true, .. }) => format!("{completed}/?"),
+        Some(BatchOverview { completed, total, .. }) => format!("{completed}/{total}"),
         None => "?".to_owned(),
     };
-    let width = batches.iter().map(|(_, brief)| done(brief).len()).max().unwrap_or(0).max("DONE".len());
-    let line = |id: String, name: String, state: &str, done: &str, age: &str, command: String| {
-        vec![id, name, format!("{state:11}"), format!("{done:>width$}"), format!("{age:>8}"), command]
+    let done_width =
+        batches.iter().map(|(_, overview)| format_done(overview).len()).max().unwrap_or(0).max("DONE".len());
+    let format_row = |id: String, name: String, state: &str, done: &str, age: &str, command: String| {
+        vec![id, name, format!("{state:11}"), format!("{done:>done_width$}"), format!("{age:>8}"), command]
     };
-    let mut rows = vec![line("ID".into(), "NAME".into(), "STATE", "DONE", "AGE", "COMMAND".into())];
-    for (batch, brief) in batches {
-        let heading = batch.heading.clone().unwrap_or_default();
-        let name = batch.heading.as_ref().map_or("?".to_owned(), |heading| printable(&heading.name));
-        let age = human_duration(Duration::from_millis(now_ms().saturating_sub(heading.began_ms)));
-        let state = brief.as_ref().map_or("?", |brief| brief.state.word());
-        let command = cut(&printable(&heading.shown), MAX_COMMAND_CHARS);
-        rows.push(line(batch.id.to_string(), name, state, &done(brief), &age, command));
+    let mut rows = vec![format_row("ID".into(), "NAME".into(), "STATE", "DONE", "AGE", "COMMAND".into())];
+    for (batch, overview) in batches {
+        let header = batch.header.clone().unwrap_or_default();
+        let name = batch.header.as_ref().map_or("?".to_owned(), |header| printable(&header.name));
+        let age = human_duration(Duration::from_millis(now_ms().saturating_sub(header.started_at_ms)));
+        let state = overview.as_ref().map_or("?", |overview| overview.state.as_str());
+        let command = truncate_chars(&printable(&header.command_line), MAX_COMMAND_CHARS);
+        rows.push(format_row(batch.id.to_string(), name, state, &format_done(overview), &age, command));
     }
-    aligned(&rows)
+    align_columns(&rows)
 }

@@ -1,16 +1,16 @@
-//! `titan bench`: measures titan on this machine, and on hosts.
+//! `titan bench`: benchmarks Titan locally and on remote hosts.
 
 use std::path::PathBuf;
 use std::{process, thread};
 
 use clap::Args;
-use titan_bench::{Bench, Options, Section, Targets};
+use titan_bench::{Bench, BenchHosts, BenchOptions, BenchSection};
 use titan_spec::hosts::HostSelection;
 
-use crate::exit::{self, Failure};
+use crate::exit::{self, CliError};
 use crate::host_options::HostOptions;
-use crate::signals::Signals;
-use crate::tell::{print, to_stderr};
+use crate::signals::SignalListener;
+use crate::stdio::{print, print_stderr};
 
 const AFTER_HELP: &str = "\
 Examples:
@@ -29,7 +29,7 @@ The exit code is 1 if a benchmark cannot run, or if --check finds a ratio marked
 pub(crate) struct BenchArgs {
     /// Benchmarks to run [default: all]
     #[arg(value_name = "SECTION")]
-    sections: Vec<Section>,
+    sections: Vec<BenchSection>,
     /// Number of runs per benchmark, after one warm-up run; the median is reported
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
     runs: u32,
@@ -50,57 +50,62 @@ pub(crate) struct BenchArgs {
     json: bool,
 }
 
-pub(super) fn run(args: &BenchArgs) -> Result<u8, Failure> {
-    let tell = if args.json { |_: &str| () } else { |sentence: &str| to_stderr(&format!("titan: {sentence}")) };
+pub(super) fn run(args: &BenchArgs) -> Result<u8, CliError> {
+    let on_progress = if args.json { |_: &str| () } else { |message: &str| print_stderr(&format!("titan: {message}")) };
     let sections = args.sections.clone();
-    let place = place(args)?;
-    let options = Options { sections, runs: args.runs, peers: args.peers, place, tell };
-    let bench = Bench::new(options).map_err(|error| Failure::plain(exit::CANNOT_WRITE, error))?;
-    clear_when_ended(bench.clearer());
-    let figures = bench.run().map_err(|error| Failure::plain(exit::TASKS_FAILED, error))?;
+    let hosts = select_hosts(args)?;
+    let options = BenchOptions { sections, runs: args.runs, include_peers: args.peers, hosts, on_progress };
+    let bench = Bench::new(options).map_err(|error| CliError::new(exit::CANNOT_WRITE, error))?;
+    clean_up_on_signal(bench.cleanup_fn());
+    let results = bench.run().map_err(|error| CliError::new(exit::TASKS_FAILED, error))?;
     if args.json {
-        crate::tell::print_json("bench", figures.json())?
+        crate::stdio::print_json("bench", results.to_json())?
     } else {
-        print(figures.table())?
+        print(results.to_table())?
     };
-    match figures.count() {
-        (all, missed) if args.check && missed > 0 => {
-            let message = format!("{missed} of {all} benchmarks missed their limit by more than a factor of two");
-            Err(Failure::hinted(exit::TASKS_FAILED, message, "see the rows marked '!!' in the table"))
+    match results.total_and_severe_misses() {
+        (total, severe_misses) if args.check && severe_misses > 0 => {
+            let message =
+                format!("{severe_misses} of {total} benchmarks missed their limit by more than a factor of two");
+            Err(CliError::with_hint(exit::TASKS_FAILED, message, "see the rows marked '!!' in the table"))
         }
         _ => Ok(exit::SUCCESS),
     }
 }
 
-/// Clears up and ends titan when a signal ends the measurement early.
-fn clear_when_ended(clear: impl FnOnce() + Send + 'static) {
+/// Spawns a thread that runs `cleanup` and exits the process if a signal interrupts the benchmarks.
+fn clean_up_on_signal(cleanup: impl FnOnce() + Send + 'static) {
     thread::spawn(move || {
-        let ending = titan_engine::runtime::block_on(async {
-            let mut signals = Signals::listen()?;
-            Ok::<_, Failure>(signals.next().await)
+        let reason = titan_engine::runtime::block_on(async {
+            let mut signals = SignalListener::install()?;
+            Ok::<_, CliError>(signals.next().await)
         });
-        if let Ok(ending) = ending {
-            clear();
-            process::exit(exit::of_ending(ending).into());
+        if let Ok(reason) = reason {
+            cleanup();
+            process::exit(exit::for_shutdown(reason).into());
         }
     });
 }
 
-/// Resolves the hosts to measure, if any are named.
-fn place(args: &BenchArgs) -> Result<Option<Targets>, Failure> {
+/// Resolves the hosts to benchmark. Returns `None` if neither `--hosts` nor `--cluster` is set.
+fn select_hosts(args: &BenchArgs) -> Result<Option<BenchHosts>, CliError> {
     if args.cluster.is_some() || !args.hosts.is_empty() {
         let cluster = args.cluster.clone();
         let hosts = args.hosts.clone();
-        let HostSelection { cluster, choice, .. } =
+        let HostSelection { cluster, request, .. } =
             HostOptions { cluster, hosts, ..HostOptions::default() }.select()?;
-        return Ok(Some(Targets {
+        return Ok(Some(BenchHosts {
             cluster,
-            file: choice.file.map(std::path::absolute).transpose().map_err(titan_config::Error::from)?,
+            cluster_file: request
+                .cluster_file
+                .map(std::path::absolute)
+                .transpose()
+                .map_err(titan_config::Error::from)?,
         }));
     }
-    if args.sections.contains(&Section::Hosts) {
+    if args.sections.contains(&BenchSection::Hosts) {
         let hint = "select hosts with --hosts render1 or --cluster FILE";
-        return Err(Failure::hinted(exit::USAGE, "the 'hosts' section requires at least one host", hint));
+        return Err(CliError::with_hint(exit::USAGE, "the 'hosts' section requires at least one host", hint));
     }
     Ok(None)
 }

@@ -1,21 +1,22 @@
-//! `titan cancel`: ends a batch for good, whether or not a titan process is running it, or cancels some tasks of a running one.
+//! `titan cancel`: permanently cancels a batch, whether or not it is running, or cancels individual tasks of a running
+//! batch.
 
 use clap::Args;
 use serde_json::json;
-use titan_lifecycle::{Cancellation, OpenBatch};
-use titan_manager::Verdict;
-use titan_store::request::Action;
+use titan_lifecycle::{CancelOutcome, OpenBatch};
+use titan_manager::BatchCompletion;
+use titan_store::request::ControlAction;
 
-use super::control::Target;
-use crate::exit::{self, Failure};
-use crate::tell::{print_json, to_stderr};
+use super::control::TargetBatchArgs;
+use crate::exit::{self, CliError};
+use crate::stdio::{print_json, print_stderr};
 
 /// Cancel a batch, or some of its tasks; a cancelled batch cannot be resumed
 #[derive(Debug, Args)]
 #[command(after_help = CANCEL_EXAMPLES)]
 pub(crate) struct CancelArgs {
     #[command(flatten)]
-    target: Target,
+    target: TargetBatchArgs,
     /// Tasks to cancel, such as 17 or JOB:17, while the others keep running [default: the whole batch]
     #[arg(value_name = "TASK")]
     tasks: Vec<String>,
@@ -26,35 +27,35 @@ Examples:
   titan cancel k3f9         Cancel the batch and stop its running tasks
   titan cancel k3f9 17 23   Cancel two of its tasks";
 
-pub(super) fn run(CancelArgs { target, tasks }: &CancelArgs) -> Result<u8, Failure> {
-    let batch = target.find()?;
+pub(super) fn run(CancelArgs { target, tasks }: &CancelArgs) -> Result<u8, CliError> {
+    let batch = target.find_batch()?;
     if !tasks.is_empty() {
-        batch.send("cancel tasks of", Action::CancelTasks(tasks.clone()))?;
-        return target.confirm(&batch, "cancel", "cancelled those of the named tasks that had not finished");
+        batch.send("cancel tasks of", ControlAction::CancelTasks(tasks.clone()))?;
+        return target.print_confirmation(&batch, "cancel", "cancelled those of the named tasks that had not finished");
     }
-    let execute = |mut open: OpenBatch| {
+    let run_batch = |mut open_batch: OpenBatch| {
         if target.json {
-            open.batch.printing.tasks.mute();
+            open_batch.batch.output.mode.mute();
         }
-        crate::batch::run(open, &target.state).map(drop)
+        crate::batch::run(open_batch, &target.state).map(drop)
     };
-    let Cancellation { end, has_remote_results } = batch.cancel(&execute)?;
+    let CancelOutcome { end_marker, has_remote_results } = batch.cancel(&run_batch)?;
     if target.json {
-        let Verdict { completed, failed, cancelled, .. } = end.verdict;
+        let BatchCompletion { completed, failed, cancelled, .. } = end_marker.completion;
         let tasks = json!({ "completed": completed, "failed": failed, "cancelled": cancelled });
         return print_json(
             "cancel",
-            json!({ "batch": batch.stored.id.as_str(), "state": end.state.word(), "tasks": tasks }),
+            json!({ "batch": batch.stored.id.as_str(), "state": end_marker.state.as_str(), "tasks": tasks }),
         );
     }
-    to_stderr(&format!("titan: {}", batch.describe_end(&end)));
+    print_stderr(&format!("titan: {}", batch.describe_outcome(&end_marker)));
     if has_remote_results {
-        to_stderr(&format!(
+        print_stderr(&format!(
             "  its results are still on the hosts; download them with: {}",
             batch.stored.command("attach")
         ));
     } else {
-        batch.describe_kept_files().iter().for_each(|message| to_stderr(&format!("titan: {message}")));
+        batch.describe_retained_files().iter().for_each(|message| print_stderr(&format!("titan: {message}")));
     }
     Ok(exit::SUCCESS)
 }

@@ -1,4 +1,4 @@
-//! `titan clean`: removes batches that are over, and what titan keeps on hosts for later batches.
+//! `titan clean`: removes finished batches, and the caches and pods that Titan has left on hosts.
 
 use std::fs;
 use std::path::Path;
@@ -6,23 +6,23 @@ use std::path::Path;
 use clap::Args;
 use serde_json::{Value, json};
 use titan_config::cluster::{Cluster, Host};
-use titan_config::text::{counted, printable};
+use titan_config::text::{pluralize, printable};
 use titan_config::units::human_size;
-use titan_control::client::Client;
+use titan_control::client::BatchClient;
 use titan_launch::allocation::kubernetes;
 use titan_launch::{LaunchError, bootstrap, launcher_for};
-use titan_spec::hosts::Environment;
-use titan_store::detached::Detached;
-use titan_store::dir::FETCHED;
-use titan_store::ended::EndMark;
-use titan_store::leftovers::Leftovers;
-use titan_store::{Store, Stored, lock};
+use titan_spec::hosts::HostSelectionEnv;
+use titan_store::detached::DetachRecord;
+use titan_store::dir::FETCHED_DIR;
+use titan_store::end_marker::EndMarker;
+use titan_store::retained_files::RetainedFileIndex;
+use titan_store::{BatchStore, StoredBatch, lock};
 
-use super::hosts::ask_each_host;
-use crate::exit::{self, Failure};
+use super::hosts::run_on_each_host;
+use crate::exit::{self, CliError};
 use crate::host_options::HostOptions;
 use crate::options::StateArgs;
-use crate::tell::{print, to_stderr};
+use crate::stdio::{print, print_stderr};
 
 /// Remove finished batches, leftover pods and Titan's caches on the hosts
 #[derive(Debug, Args)]
@@ -46,67 +46,73 @@ Examples:
   titan clean                   Remove finished batches, and clear the caches on the default hosts
   titan clean --hosts render1   Remove finished batches, and clear the caches on render1";
 
-/// A batch that is removed, or would be without `--dry-run`.
-struct Gone {
-    batch: Stored,
-    bytes: u64,
+/// A batch that was removed, or that a dry run would remove.
+struct RemovedBatch {
+    batch: StoredBatch,
+    total_bytes: u64,
     state: &'static str,
 }
 
-/// What Titan has left on a host.
+/// The caches and pods that Titan has left on a host.
 #[derive(Default)]
-struct Left {
+struct HostLeftovers {
     /// Cache directories, with their sizes in bytes.
     caches: Vec<(String, u64)>,
     pods: Vec<String>,
 }
 
-/// A host's name, and what is left there, or why that can't be listed.
-type Caches = (String, Result<Left, LaunchError>);
+/// A host's name and the result of cleaning that host.
+type HostCleanupResult = (String, Result<HostLeftovers, LaunchError>);
 
-pub(super) fn run(args: &CleanArgs) -> Result<u8, Failure> {
-    let store = Store::existing(args.state.batch_dir.as_deref())?;
-    let place = args.place.request().resolve_for_cleanup(&Environment::of_process()?)?;
-    crate::host_options::warn_of_duplicates(&place);
-    let removes = !args.dry_run;
-    if removes {
+pub(super) fn run(args: &CleanArgs) -> Result<u8, CliError> {
+    let store = BatchStore::locate_existing(args.state.batch_dir.as_deref())?;
+    let selection = args.place.to_request().resolve_for_cleanup(&HostSelectionEnv::from_process()?)?;
+    crate::host_options::warn_of_duplicates(&selection);
+    let should_remove = !args.dry_run;
+    if should_remove {
         titan_engine::runtime::block_on(async {
-            remove_left(&store).await;
-            Ok::<_, Failure>(())
+            remove_remote_copies(&store).await;
+            Ok::<_, CliError>(())
         })?;
     }
-    let batches = remove_batches(&store, removes);
-    let hosts = ask_each_host(&without_allocations(place.cluster), "clean", move |host, launching| async move {
+    let batches = remove_finished_batches(&store, should_remove);
+    let hosts = run_on_each_host(&collapse_pools(selection.cluster), "clean", move |host, context| async move {
         if host.pod().is_some() {
-            return Ok(Left { pods: kubernetes::clean(&host, &launching, removes).await?, ..Left::default() });
+            return Ok(HostLeftovers {
+                pods: kubernetes::clean(&host, &context, should_remove).await?,
+                ..HostLeftovers::default()
+            });
         }
-        let mut shell = launcher_for(&host, &launching.ssh).shell(&launching).await?;
-        Ok(Left { caches: bootstrap::clean(&mut shell, removes).await?, ..Left::default() })
+        let mut shell = launcher_for(&host, &context.ssh).shell(&context).await?;
+        Ok(HostLeftovers { caches: bootstrap::clean(&mut shell, should_remove).await?, ..HostLeftovers::default() })
     })?;
     match args.json {
-        true => crate::tell::print_json("clean", object(&batches, &hosts, args.dry_run))?,
-        false => print(table(&batches, &hosts, args.dry_run))?,
+        true => crate::stdio::print_json("clean", format_json(&batches, &hosts, args.dry_run))?,
+        false => print(format_text(&batches, &hosts, args.dry_run))?,
     };
-    let failed = hosts.iter().filter(|(_, kept)| kept.is_err()).count();
-    Ok(if failed == 0 { exit::SUCCESS } else { exit::TASKS_FAILED })
+    let failed_count = hosts.iter().filter(|(_, result)| result.is_err()).count();
+    Ok(if failed_count == 0 { exit::SUCCESS } else { exit::TASKS_FAILED })
 }
 
-/// Replaces a pool behind a login node with that node, which shares its cache, and a pool of pods with one of them.
-fn without_allocations(mut cluster: Cluster) -> Cluster {
-    let stand_in = |host: Host| match host.pod() {
+/// Replaces each host pool with a single representative.
+///
+/// A pool with a login node is represented by that node, which shares the pool's cache. A Kubernetes pool is
+/// represented by one of its pods.
+fn collapse_pools(mut cluster: Cluster) -> Cluster {
+    let representative = |host: Host| match host.pod() {
         Some(pod) => Host { name: pod.pool, ..host },
         None => host.login_node().unwrap_or(host),
     };
-    cluster.hosts = cluster.hosts.into_iter().map(stand_in).collect();
-    cluster.hosts.dedup_by(|one, other| one.name == other.name);
+    cluster.hosts = cluster.hosts.into_iter().map(representative).collect();
+    cluster.hosts.dedup_by(|a, b| a.name == b.name);
     cluster
 }
 
 /// Removes the copies of batches on hosts that were unreachable when the results were downloaded.
-async fn remove_left(store: &Store) {
+async fn remove_remote_copies(store: &BatchStore) {
     for batch in store.list() {
-        for host in Client::new(&batch).remove_leftovers().await {
-            to_stderr(&format!(
+        for host in BatchClient::new(&batch).remove_leftovers().await {
+            print_stderr(&format!(
                 "titan: cannot reach {}, which may still have a copy of batch {}",
                 printable(&host),
                 batch.id
@@ -115,37 +121,38 @@ async fn remove_left(store: &Store) {
     }
 }
 
-/// Finds the batches that are over and that no titan process works on. Removes them if `removes` is true.
-fn remove_batches(store: &Store, removes: bool) -> Vec<Gone> {
-    let over = store.list().into_iter().filter(|batch| lock::holder(&batch.path).is_none());
-    let gone = over.filter_map(|batch| {
-        let state = EndMark::read(&batch.path)
-            .filter(|_| Detached::leftover(&batch.path).or(Detached::of(&batch.path)).is_none())?
+/// Returns the finished batches that no titan process has locked, and removes them if `should_remove` is set.
+fn remove_finished_batches(store: &BatchStore, should_remove: bool) -> Vec<RemovedBatch> {
+    let unlocked = store.list().into_iter().filter(|batch| lock::batch_holder(&batch.path).is_none());
+    let removed_batches = unlocked.filter_map(|batch| {
+        let state = EndMarker::read(&batch.path)
+            .filter(|_| DetachRecord::last_leftover(&batch.path).or(DetachRecord::read(&batch.path)).is_none())?
             .state
-            .word();
-        let bytes = size_of(&batch.path);
-        let kept = Leftovers::read(&batch.path).map(|leftovers| leftovers.totals(|_| true).files).unwrap_or(0);
-        if kept > 0 && !batch.path.join(FETCHED).exists() {
+            .as_str();
+        let total_bytes = total_size_bytes(&batch.path);
+        let retained_file_count =
+            RetainedFileIndex::read(&batch.path).map(|index| index.totals(|_| true).files).unwrap_or(0);
+        if retained_file_count > 0 && !batch.path.join(FETCHED_DIR).exists() {
             let id = &batch.id;
-            let files = counted(kept, "file");
-            let outcome = if removes { "can no longer" } else { "could no longer" };
-            to_stderr(&format!("titan: batch {id} left {files} on its hosts, which {outcome} be fetched"));
+            let files = pluralize(retained_file_count, "file");
+            let phrase = if should_remove { "can no longer" } else { "could no longer" };
+            print_stderr(&format!("titan: batch {id} left {files} on its hosts, which {phrase} be fetched"));
         }
-        let is_gone = !removes || fs::remove_dir_all(&batch.path).is_ok();
-        is_gone.then_some(Gone { batch, bytes, state })
+        let is_removed = !should_remove || fs::remove_dir_all(&batch.path).is_ok();
+        is_removed.then_some(RemovedBatch { batch, total_bytes, state })
     });
-    gone.collect()
+    removed_batches.collect()
 }
 
-fn table(batches: &[Gone], hosts: &[Caches], is_dry: bool) -> String {
+fn format_text(batches: &[RemovedBatch], hosts: &[HostCleanupResult], is_dry_run: bool) -> String {
     let mut lines = Vec::new();
-    for Gone { batch, bytes, state } in batches {
-        let name = printable(batch.heading.as_ref().map_or("?", |heading| &heading.name));
-        lines.push(format!("batch {}  {name}  {state}  {}", batch.id, human_size(*bytes)));
+    for RemovedBatch { batch, total_bytes, state } in batches {
+        let name = printable(batch.header.as_ref().map_or("?", |header| &header.name));
+        lines.push(format!("batch {}  {name}  {state}  {}", batch.id, human_size(*total_bytes)));
     }
-    for (host, kept) in hosts {
-        match kept {
-            Ok(Left { caches, pods }) => {
+    for (host, result) in hosts {
+        match result {
+            Ok(HostLeftovers { caches, pods }) => {
                 let host = printable(host);
                 lines.extend(
                     caches.iter().map(|(path, bytes)| format!("{host}  {}  {}", printable(path), human_size(*bytes))),
@@ -155,39 +162,42 @@ fn table(batches: &[Gone], hosts: &[Caches], is_dry: bool) -> String {
             Err(error) => lines.push(format!("{}: {}", printable(host), error.reason)),
         }
     }
-    let kept =
-        hosts.iter().filter_map(|(_, kept)| kept.as_ref().ok()).flat_map(|left| &left.caches).map(|(_, bytes)| bytes);
-    let bytes: u64 = batches.iter().map(|gone| gone.bytes).chain(kept.copied()).sum();
-    let word = if is_dry { "would remove" } else { "removed" };
-    lines.push(format!("{word}: {}", human_size(bytes)));
+    let cache_sizes = hosts
+        .iter()
+        .filter_map(|(_, result)| result.as_ref().ok())
+        .flat_map(|leftovers| &leftovers.caches)
+        .map(|(_, bytes)| bytes);
+    let total_bytes: u64 = batches.iter().map(|batch| batch.total_bytes).chain(cache_sizes.copied()).sum();
+    let verb = if is_dry_run { "would remove" } else { "removed" };
+    lines.push(format!("{verb}: {}", human_size(total_bytes)));
     lines.join("\n") + "\n"
 }
 
-fn object(batches: &[Gone], hosts: &[Caches], is_dry: bool) -> Value {
-    let batch = |Gone { batch, bytes, state }: &Gone| {
-        let name = batch.heading.as_ref().map(|heading| heading.name.clone());
-        json!({ "batch": batch.id.as_str(), "name": name, "state": state, "bytes": bytes })
+fn format_json(batches: &[RemovedBatch], hosts: &[HostCleanupResult], is_dry_run: bool) -> Value {
+    let batch_to_json = |RemovedBatch { batch, total_bytes, state }: &RemovedBatch| {
+        let name = batch.header.as_ref().map(|header| header.name.clone());
+        json!({ "batch": batch.id.as_str(), "name": name, "state": state, "bytes": total_bytes })
     };
-    let host = |(host, kept): &Caches| match kept {
-        Ok(Left { caches, pods }) => {
+    let host_to_json = |(host, result): &HostCleanupResult| match result {
+        Ok(HostLeftovers { caches, pods }) => {
             let caches = caches.iter().map(|(path, bytes)| json!({ "path": path, "bytes": bytes }));
             json!({ "host": host, "caches": caches.collect::<Vec<_>>(), "pods": pods, "reason": null })
         }
         Err(error) => json!({ "host": host, "caches": [], "pods": [], "reason": error.reason }),
     };
     json!({
-        "dry_run": is_dry,
-        "batches": batches.iter().map(batch).collect::<Vec<_>>(),
-        "hosts": hosts.iter().map(host).collect::<Vec<_>>(),
+        "dry_run": is_dry_run,
+        "batches": batches.iter().map(batch_to_json).collect::<Vec<_>>(),
+        "hosts": hosts.iter().map(host_to_json).collect::<Vec<_>>(),
     })
 }
 
-/// Returns the size of a file, or of a folder with all that is in it, in bytes.
-fn size_of(path: &Path) -> u64 {
-    let Ok(data) = fs::symlink_metadata(path) else { return 0 };
-    if !data.is_dir() {
-        return data.len();
+/// Returns the size of a file, or the recursive size of a directory.
+fn total_size_bytes(path: &Path) -> u64 {
+    let Ok(metadata) = fs::symlink_metadata(path) else { return 0 };
+    if !metadata.is_dir() {
+        return metadata.len();
     }
     let entries = fs::read_dir(path).into_iter().flatten().flatten();
-    entries.map(|entry| size_of(&entry.path())).sum()
+    entries.map(|entry| total_size_bytes(&entry.path())).sum()
 }

@@ -1,10 +1,10 @@
-//! `titan completions SHELL`.
+//! `titan completions`: prints a shell completion script.
 
 use clap::{Args, CommandFactory};
 
 use super::Cli;
-use crate::exit::Failure;
-use crate::tell::print;
+use crate::exit::CliError;
+use crate::stdio::print;
 
 /// Generate a shell completion script
 #[derive(Debug, Args)]
@@ -14,7 +14,7 @@ pub(crate) struct CompletionsArgs {
     shell: clap_complete::Shell,
 }
 
-pub(super) fn run(args: &CompletionsArgs) -> Result<u8, Failure> {
+pub(super) fn run(args: &CompletionsArgs) -> Result<u8, CliError> {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut Cli::command(), "titan", &mut script);
     print(script)

@@ -1,17 +1,17 @@
-//! What the commands that control a running batch have in common.
+//! Arguments and output shared by the commands that modify a running batch.
 
 use clap::Args;
 use serde_json::json;
 use titan_lifecycle::BatchHandle;
 
 use super::frontend;
-use crate::exit::{self, Failure};
+use crate::exit::{self, CliError};
 use crate::options::StateArgs;
-use crate::tell;
+use crate::stdio;
 
 /// The batch that a command changes.
 #[derive(Debug, Args)]
-pub(crate) struct Target {
+pub(crate) struct TargetBatchArgs {
     /// Batch ID, ID prefix or name
     #[arg(value_name = "BATCH")]
     pub(super) batch: String,
@@ -22,18 +22,19 @@ pub(crate) struct Target {
     pub(super) json: bool,
 }
 
-impl Target {
-    pub(super) fn find(&self) -> Result<BatchHandle, Failure> {
-        frontend::find(&self.state, Some(&self.batch))
+impl TargetBatchArgs {
+    pub(super) fn find_batch(&self) -> Result<BatchHandle, CliError> {
+        frontend::find_batch(&self.state, Some(&self.batch))
     }
 
-    /// Reports a change that the batch has logged. `action` is its name in JSON.
-    pub(super) fn confirm(&self, batch: &BatchHandle, action: &str, message: &str) -> Result<u8, Failure> {
+    /// Confirms that a change was recorded in the batch's journal. Prints `action` with `--json`, and `message`
+    /// otherwise.
+    pub(super) fn print_confirmation(&self, batch: &BatchHandle, action: &str, message: &str) -> Result<u8, CliError> {
         let id = batch.stored.id.as_str();
         if self.json {
-            return tell::print_json("control", json!({ "batch": id, "action": action }));
+            return stdio::print_json("control", json!({ "batch": id, "action": action }));
         }
-        tell::to_stderr(&format!("titan: batch {id}: {message}"));
+        stdio::print_stderr(&format!("titan: batch {id}: {message}"));
         Ok(exit::SUCCESS)
     }
 }

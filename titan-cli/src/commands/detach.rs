@@ -1,13 +1,13 @@
-//! `titan detach`: leaves a batch to its hosts, whether or not a titan process runs it here.
+//! `titan detach`: hands a batch over to its hosts, whether or not a local titan process is running it.
 
 use clap::Args;
-use titan_control::client::Placement;
+use titan_control::client::ReplicaPlacement;
 
 use super::frontend;
 use crate::batch::announce_detached;
-use crate::exit::{self, Failure};
-use crate::options::{Managers, StateArgs, parse_managers};
-use crate::tell;
+use crate::exit::{self, CliError};
+use crate::options::{ManagerPlacement, StateArgs, parse_managers};
+use crate::stdio;
 
 /// Detach a batch, so that it keeps running on its hosts without the local machine
 #[derive(Debug, Args)]
@@ -18,7 +18,7 @@ pub(crate) struct DetachArgs {
     batch: Option<String>,
     /// Number of manager replicas, or the hosts to run them on [default: 3, or 1 with fewer than 3 hosts]
     #[arg(long, value_name = "N|HOSTS", value_parser = parse_managers)]
-    managers: Option<Managers>,
+    managers: Option<ManagerPlacement>,
     #[command(flatten)]
     state: StateArgs,
 }
@@ -28,11 +28,11 @@ Examples:
   titan detach k3f9   Detach the batch; you can then turn off the local machine
   titan attach k3f9   Attach again and download the results";
 
-pub(super) fn run(args: &DetachArgs) -> Result<u8, Failure> {
-    let batch = frontend::find(&args.state, args.batch.as_deref())?;
+pub(super) fn run(args: &DetachArgs) -> Result<u8, CliError> {
+    let batch = frontend::find_batch(&args.state, args.batch.as_deref())?;
     let stored = &batch.stored;
-    if batch.is_on_hosts() {
-        tell::to_stderr(&format!(
+    if batch.is_detached() {
+        stdio::print_stderr(&format!(
             "titan: batch {} is already detached; attach with: {}",
             stored.id,
             stored.command("attach")
@@ -40,8 +40,8 @@ pub(super) fn run(args: &DetachArgs) -> Result<u8, Failure> {
         return Ok(exit::SUCCESS);
     }
     let placement = match &args.managers {
-        Some(Managers::Hosts(placement)) => placement,
-        Some(Managers::Here) | None => &Placement::Default,
+        Some(ManagerPlacement::Hosts(placement)) => placement,
+        Some(ManagerPlacement::Local) | None => &ReplicaPlacement::Default,
     };
     announce_detached(&batch.detach(placement)?, stored);
     Ok(exit::SUCCESS)

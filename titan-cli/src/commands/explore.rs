@@ -1,16 +1,16 @@
-//! `titan explore`: a map of the Mandelbrot set in the browser.
+//! `titan explore`: serves an interactive view of the Mandelbrot set to the browser.
 
 use std::time::Duration;
 
 use clap::Args;
 use titan_config::units::parse_duration;
-use titan_explore::{Explorer, StartFiles, Startup};
-use titan_spec::hosts::{DEFAULT, HostSelection};
+use titan_explore::{Explorer, StartupConfig, StartupOptions};
+use titan_spec::hosts::{DEFAULT_HOST_SUMMARY, HostSelection};
 
-use crate::exit::{self, Failure};
+use crate::exit::{self, CliError};
 use crate::host_options::HostOptions;
-use crate::signals::Signals;
-use crate::tell::{print, to_stderr};
+use crate::signals::SignalListener;
+use crate::stdio::{print, print_stderr};
 
 /// Explore the Mandelbrot set in a browser while your hosts render it
 #[derive(Debug, Args)]
@@ -41,29 +41,29 @@ pub(crate) struct ExploreArgs {
     idle_timeout: Duration,
 }
 
-pub(super) fn run(args: ExploreArgs) -> Result<u8, Failure> {
-    let ExploreArgs { place, location, entry, palette, gradient, no_open, idle_timeout } = args;
-    let files = StartFiles { location, entry, palette, gradient };
-    let startup = Startup::read(&files, |notice| to_stderr(&format!("titan: {notice}")))?;
-    let HostSelection { source, cluster, .. } = place.select()?;
-    to_stderr(&format!("titan: {}", source.as_deref().unwrap_or(DEFAULT)));
-    let explorer = Explorer::start(cluster, place.words(), startup)?;
+pub(super) fn run(args: ExploreArgs) -> Result<u8, CliError> {
+    let ExploreArgs { place: host_options, location, entry, palette, gradient, no_open, idle_timeout } = args;
+    let startup_options = StartupOptions { location, entry, palette, gradient };
+    let startup = StartupConfig::load(&startup_options, |notice| print_stderr(&format!("titan: {notice}")))?;
+    let HostSelection { summary, cluster, .. } = host_options.select()?;
+    print_stderr(&format!("titan: {}", summary.as_deref().unwrap_or(DEFAULT_HOST_SUMMARY)));
+    let explorer = Explorer::start(cluster, host_options.to_args(), startup)?;
     print(format!("{}\n", explorer.url()))?;
     match explorer.port_forwarding_command() {
-        Some(command) => to_stderr(&format!(
+        Some(command) => print_stderr(&format!(
             "titan: to open the page, forward the port from the machine that runs your browser: {command}"
         )),
         None if no_open => {}
         None => explorer.open_browser(),
     }
-    to_stderr("titan: press Ctrl-C or close the page to exit");
+    print_stderr("titan: press Ctrl-C or close the page to exit");
     let code = titan_engine::runtime::block_on(async {
-        let mut signals = Signals::listen()?;
+        let mut signals = SignalListener::install()?;
         tokio::select! {
-            ending = signals.next() => return Ok(exit::of_ending(ending)),
-            idle = explorer.idle(idle_timeout) => idle?,
+            reason = signals.next() => return Ok(exit::for_shutdown(reason)),
+            result = explorer.wait_until_idle(idle_timeout) => result?,
         }
-        to_stderr("titan: exiting because the page was closed");
+        print_stderr("titan: exiting because the page was closed");
         Ok(exit::SUCCESS)
     });
     explorer.stop();
@@ -80,16 +80,16 @@ mod tests {
         ExploreArgs::augment_args(Command::new("explore"))
     }
 
-    fn idle_timeout(arguments: &[&str]) -> Duration {
-        let matches = command().no_binary_name(true).try_get_matches_from(arguments).unwrap();
+    fn parse_idle_timeout(args: &[&str]) -> Duration {
+        let matches = command().no_binary_name(true).try_get_matches_from(args).unwrap();
         ExploreArgs::from_arg_matches(&matches).unwrap().idle_timeout
     }
 
     #[test]
-    fn stay_is_a_hidden_alias_of_idle_timeout() {
-        assert_eq!(idle_timeout(&[]), Duration::from_secs(60));
-        assert_eq!(idle_timeout(&["--idle-timeout", "5s"]), Duration::from_secs(5));
-        assert_eq!(idle_timeout(&["--stay", "5s"]), Duration::from_secs(5));
+    fn stay_is_hidden_alias_of_idle_timeout() {
+        assert_eq!(parse_idle_timeout(&[]), Duration::from_secs(60));
+        assert_eq!(parse_idle_timeout(&["--idle-timeout", "5s"]), Duration::from_secs(5));
+        assert_eq!(parse_idle_timeout(&["--stay", "5s"]), Duration::from_secs(5));
         let help = command().render_long_help().to_string();
         assert!(help.contains("--idle-timeout") && !help.contains("--stay"), "{help}");
     }

@@ -5,9 +5,9 @@ use std::path::Path;
 use clap::Args;
 use serde_json::json;
 use titan_config::cluster::Cluster;
-use titan_config::text::{counted, printable};
+use titan_config::text::{pluralize, printable};
 use titan_config::units::human_size;
-use titan_project::fetch::{Fetch, FetchOutcome, FetchedTask};
+use titan_project::fetch::{FetchOutcome, FetchRequest, FetchedTask};
 use titan_proto::id::TaskId;
 use titan_spec::batch::Batch;
 use titan_spec::hosts::{HostSelection, Reselection};
@@ -15,11 +15,11 @@ use titan_store::view;
 
 use super::logs::find_task;
 use super::{frontend, legacy_format};
-use crate::exit::{self, Failure};
+use crate::exit::{self, CliError};
 use crate::host_options::HostOptions;
 use crate::options::StateArgs;
-use crate::signals::Signals;
-use crate::tell::{print, to_stderr};
+use crate::signals::SignalListener;
+use crate::stdio::{print, print_stderr};
 
 /// Download the files that tasks have left on their hosts, such as those of failed tasks
 #[derive(Debug, Args)]
@@ -51,26 +51,26 @@ Hosts keep files for 14 days, up to 10 GiB each.
 
 Exit codes: 0 if everything was downloaded, 1 if a host or a file is unavailable.";
 
-pub(super) fn run(args: &FetchArgs) -> Result<u8, Failure> {
-    let handle = frontend::find(&args.state, Some(&args.batch))?;
+pub(super) fn run(args: &FetchArgs) -> Result<u8, CliError> {
+    let handle = frontend::find_batch(&args.state, Some(&args.batch))?;
     let stored = &handle.stored;
     let specification = stored.current_specification(&legacy_format::convert)?;
-    let cluster = match args.place.request().selects_hosts() {
+    let cluster = match args.place.to_request().specifies_hosts() {
         true => args.place.select()?.cluster,
-        false => hosts_of(&specification.batch),
+        false => batch_cluster(&specification.batch),
     };
     let state = handle.current_state()?;
     let batch = &state.batch;
-    let tasks = args.task.as_deref().map(|word| {
-        let past = view::past(&batch.path)?;
-        let task = find_task(&past, word)?;
-        let is_job = past.names.iter().any(|job| job.name == word);
-        let indices = if is_job { 0..past.tasks_of(task.job) } else { task.index..task.index + 1 };
-        Ok::<_, Failure>(indices.map(|index| TaskId { index, ..task }).collect())
+    let tasks = args.task.as_deref().map(|selector| {
+        let recovered = view::recover_state(&batch.path)?;
+        let task = find_task(&recovered, selector)?;
+        let is_job = recovered.job_names.iter().any(|job| job.name == selector);
+        let indices = if is_job { 0..recovered.task_count(task.job) } else { task.index..task.index + 1 };
+        Ok::<_, CliError>(indices.map(|index| TaskId { index, ..task }).collect())
     });
-    let fetch = Fetch {
+    let request = FetchRequest {
         batch: stored,
-        journal: &batch.path,
+        journal_dir: &batch.path,
         secret: specification.secret,
         jobs: &specification.batch.jobs,
         cluster: &cluster,
@@ -78,53 +78,63 @@ pub(super) fn run(args: &FetchArgs) -> Result<u8, Failure> {
         destination: Path::new(""),
     };
     let outcome = titan_engine::runtime::block_on(async {
-        let mut signals = Signals::listen()?;
+        let mut signals = SignalListener::install()?;
         tokio::select! {
-            outcome = fetch.run() => Ok(outcome?),
-            ending = signals.next() => Err(Failure::silent(exit::of_ending(ending))),
+            outcome = request.run() => Ok(outcome?),
+            reason = signals.next() => Err(CliError::silent(exit::for_shutdown(reason))),
         }
     })?;
-    if args.json { print_json(&outcome) } else { print_text(&outcome, batch.id.as_str()) }?;
-    Ok(if outcome.problems.is_empty() { exit::SUCCESS } else { exit::TASKS_FAILED })
+    if args.json { print_outcome_json(&outcome) } else { print_outcome_text(&outcome, batch.id.as_str()) }?;
+    Ok(if outcome.errors.is_empty() { exit::SUCCESS } else { exit::TASKS_FAILED })
 }
 
-/// Returns the hosts that the batch started with, updated from its cluster file, which a resume reloads.
-fn hosts_of(batch: &Batch) -> Cluster {
-    let Ok(Reselection::Selected(selection)) = HostSelection::repeat(batch, None) else {
+/// Returns the batch's original hosts, updated from its cluster file.
+///
+/// The cluster file is reloaded because `titan resume` also reloads it, so tasks may have run on hosts that were added
+/// later.
+fn batch_cluster(batch: &Batch) -> Cluster {
+    let Ok(Reselection::Selected(selection)) = HostSelection::reselect(batch, None) else {
         return batch.cluster.clone();
     };
     let mut cluster = selection.cluster;
-    let removed: Vec<_> =
+    let removed_hosts: Vec<_> =
         batch.cluster.hosts.iter().filter(|host| cluster.find_host(&host.name).is_none()).cloned().collect();
-    cluster.hosts.extend(removed);
+    cluster.hosts.extend(removed_hosts);
     cluster
 }
 
-fn print_text(
-    FetchOutcome { fetched, existing, problems, has_superseded }: &FetchOutcome,
-    batch: &str,
-) -> Result<u8, Failure> {
-    let shown = |path: &Path| printable(&path.to_string_lossy());
-    for FetchedTask { directory, files, bytes, .. } in fetched {
-        print(format!("{}  {}, {}\n", shown(directory), counted(*files, "file"), human_size(*bytes)))?;
+fn print_outcome_text(
+    FetchOutcome { fetched, existing_dirs, errors, has_superseded }: &FetchOutcome,
+    batch_id: &str,
+) -> Result<u8, CliError> {
+    let format_path = |path: &Path| printable(&path.to_string_lossy());
+    for FetchedTask { directory, file_count, total_bytes, .. } in fetched {
+        print(format!(
+            "{}  {}, {}\n",
+            format_path(directory),
+            pluralize(*file_count, "file"),
+            human_size(*total_bytes)
+        ))?;
     }
-    existing.iter().for_each(|path| to_stderr(&format!("titan: skipping {}: it already exists", shown(path))));
-    problems.iter().for_each(|problem| to_stderr(&format!("error: {}", printable(problem))));
-    if fetched.is_empty() && existing.is_empty() && problems.is_empty() {
-        let why = match has_superseded {
+    existing_dirs
+        .iter()
+        .for_each(|path| print_stderr(&format!("titan: skipping {}: it already exists", format_path(path))));
+    errors.iter().for_each(|error| print_stderr(&format!("error: {}", printable(error))));
+    if fetched.is_empty() && existing_dirs.is_empty() && errors.is_empty() {
+        let reason = match has_superseded {
             true => "only failed attempts of completed tasks have left files; to get them, name the task".to_owned(),
-            false => format!("found no kept files of batch {batch}"),
+            false => format!("found no kept files of batch {batch_id}"),
         };
-        to_stderr(&format!("titan: nothing to download: {why}"));
+        print_stderr(&format!("titan: nothing to download: {reason}"));
     }
     Ok(exit::SUCCESS)
 }
 
-fn print_json(FetchOutcome { fetched, existing, problems, .. }: &FetchOutcome) -> Result<u8, Failure> {
-    let task = |FetchedTask { task, directory, files, bytes }: &FetchedTask| json!({ "job": task.job.0, "task": task.index, "directory": directory.to_string_lossy(), "files": files, "bytes": bytes });
-    let existing: Vec<_> = existing.iter().map(|path| path.to_string_lossy()).collect();
-    crate::tell::print_json(
+fn print_outcome_json(FetchOutcome { fetched, existing_dirs, errors, .. }: &FetchOutcome) -> Result<u8, CliError> {
+    let task_to_json = |FetchedTask { task, directory, file_count, total_bytes }: &FetchedTask| json!({ "job": task.job.0, "task": task.index, "directory": directory.to_string_lossy(), "files": file_count, "bytes": total_bytes });
+    let existing_paths: Vec<_> = existing_dirs.iter().map(|path| path.to_string_lossy()).collect();
+    crate::stdio::print_json(
         "fetch",
-        json!({ "tasks": fetched.iter().map(task).collect::<Vec<_>>(), "existing": existing, "problems": problems }),
+        json!({ "tasks": fetched.iter().map(task_to_json).collect::<Vec<_>>(), "existing": existing_paths, "problems": errors }),
     )
 }

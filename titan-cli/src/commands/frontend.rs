@@ -1,31 +1,31 @@
-//! The command line as a front end of the batch lifecycle.
+//! The terminal implementation of [`Frontend`], and helpers that create batch handles with it.
 
 use std::io;
 use std::sync::Arc;
 
 use titan_config::Error;
 use titan_lifecycle::{BatchHandle, Frontend, StartOptions};
-use titan_spec::batch::{Batch, FileMark};
-use titan_store::Stored;
-use titan_store::ending::Endings;
-use titan_store::specification::{Earlier, Specification};
+use titan_spec::batch::{Batch, BatchFileInfo};
+use titan_store::StoredBatch;
+use titan_store::shutdown::ShutdownReceiver;
+use titan_store::specification::{BatchSpecification, LegacySpecification};
 
 use super::legacy_format;
 use crate::batch::command_line;
-use crate::exit::Failure;
+use crate::exit::CliError;
 use crate::options::StateArgs;
-use crate::signals::{self, Signals};
-use crate::{progress, tell};
+use crate::signals::{self, SignalListener};
+use crate::{progress, stdio};
 
-struct Terminal;
+struct TerminalFrontend;
 
 pub(crate) fn terminal() -> Arc<dyn Frontend> {
-    Arc::new(Terminal)
+    Arc::new(TerminalFrontend)
 }
 
-impl Frontend for Terminal {
+impl Frontend for TerminalFrontend {
     fn notice(&self, batch: &Batch, message: &str) {
-        progress::announce(batch, message);
+        progress::print_startup_message(batch, message);
     }
 
     fn progress(&self, message: &str) {
@@ -33,43 +33,47 @@ impl Frontend for Terminal {
     }
 
     fn warn(&self, message: &str) {
-        tell::to_stderr(&format!("titan: {message}"));
+        stdio::print_stderr(&format!("titan: {message}"));
     }
 
     fn print(&self, line: &str) -> io::Result<()> {
-        tell::write_stdout(format!("{line}\n").as_bytes())
+        stdio::write_stdout(format!("{line}\n").as_bytes())
     }
 
-    fn listen(&self) -> Result<Endings, Error> {
-        Ok(Signals::listen()?.into_endings())
+    fn listen_for_shutdown(&self) -> Result<ShutdownReceiver, Error> {
+        Ok(SignalListener::install()?.into_shutdown_receiver())
     }
 
     fn stop_listening(&self) {
         signals::restore_default_actions();
     }
 
-    fn convert(&self, earlier: &Earlier<'_>) -> Result<Specification, Error> {
-        legacy_format::convert(earlier)
+    fn convert_legacy(&self, legacy: &LegacySpecification<'_>) -> Result<BatchSpecification, Error> {
+        legacy_format::convert(legacy)
     }
 
-    fn convert_hosts(&self, earlier: &Earlier<'_>) -> Result<Specification, Error> {
-        legacy_format::convert_hosts(earlier)
+    fn convert_legacy_hosts(&self, legacy: &LegacySpecification<'_>) -> Result<BatchSpecification, Error> {
+        legacy_format::convert_hosts(legacy)
     }
 
-    fn file_mark(&self, body: &[u8]) -> Option<FileMark> {
-        legacy_format::file_mark(body)
+    fn legacy_batch_file_info(&self, body: &[u8]) -> Option<BatchFileInfo> {
+        legacy_format::batch_file_info(body)
     }
 }
 
-pub(crate) fn handle(batch: Stored) -> BatchHandle {
+pub(crate) fn batch_handle(batch: StoredBatch) -> BatchHandle {
     BatchHandle::new(batch, terminal())
 }
 
-/// Finds a batch by its ID, a prefix of that or its name. The default is the most recent batch.
-pub(crate) fn find(state: &StateArgs, name: Option<&str>) -> Result<BatchHandle, Failure> {
+/// Finds a batch by ID, ID prefix or name. Returns the most recent batch if `name` is `None`.
+pub(crate) fn find_batch(state: &StateArgs, name: Option<&str>) -> Result<BatchHandle, CliError> {
     Ok(BatchHandle::find(state.batch_dir.as_deref(), name, terminal())?)
 }
 
 pub(crate) fn start_options(state: &StateArgs) -> StartOptions<'_> {
-    StartOptions { batch_dir: state.batch_dir.as_deref(), shown: command_line::shown(), ..StartOptions::default() }
+    StartOptions {
+        batch_dir: state.batch_dir.as_deref(),
+        command_line: command_line::redacted_command_line(),
+        ..StartOptions::default()
+    }
 }

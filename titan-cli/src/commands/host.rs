@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use titan_config::cluster::slots::MOST_SLOTS;
 use titan_config::text::printable;
-use titan_spec::hosts::Environment;
-use titan_store::request::Action;
+use titan_spec::hosts::HostSelectionEnv;
+use titan_store::request::ControlAction;
 
-use super::control::Target;
-use crate::exit::{self, Failure};
+use super::control::TargetBatchArgs;
+use crate::exit::{self, CliError};
 use crate::host_options::HostOptions;
 
 /// Add, drain or resize the hosts of a running batch
@@ -26,7 +26,7 @@ enum HostCommand {
     #[command(after_help = "Examples:\n  titan host add k3f9 render4 8/ann@render5")]
     Add {
         #[command(flatten)]
-        target: Target,
+        target: TargetBatchArgs,
         /// Hosts, written as for --hosts, or names from the cluster file
         #[arg(value_name = "HOST", required = true)]
         hosts: Vec<String>,
@@ -36,18 +36,18 @@ enum HostCommand {
     },
     /// Start no more tasks on hosts; their running tasks finish
     #[command(after_help = "Examples:\n  titan host drain k3f9 render2")]
-    Drain(Named),
+    Drain(HostListArgs),
     /// Use hosts again that were drained or declared dead
     #[command(after_help = "Examples:\n  titan host undrain k3f9 render2")]
-    Undrain(Named),
+    Undrain(HostListArgs),
     /// Declare unreachable hosts dead, and rerun their tasks without waiting for the lease
     #[command(after_help = DOWN_EXAMPLES)]
-    Down(Named),
+    Down(HostListArgs),
     /// Change the number of concurrent tasks on a host; running tasks finish
     #[command(after_help = "Examples:\n  titan host slots k3f9 render2 4")]
     Slots {
         #[command(flatten)]
-        target: Target,
+        target: TargetBatchArgs,
         /// Host name, as 'titan status' shows it
         #[arg(value_name = "HOST")]
         host: String,
@@ -58,9 +58,9 @@ enum HostCommand {
 }
 
 #[derive(Debug, Args)]
-struct Named {
+struct HostListArgs {
     #[command(flatten)]
-    target: Target,
+    target: TargetBatchArgs,
     /// Host names, as 'titan status' shows them
     #[arg(value_name = "HOST", required = true)]
     hosts: Vec<String>,
@@ -82,39 +82,47 @@ Examples:
 Use this only if you know that the host is off or has rebooted. If it is merely cut off from
 the network, its tasks are still running, and will run twice at the same time.";
 
-pub(super) fn run(args: &HostArgs) -> Result<u8, Failure> {
-    let send = |Named { target, hosts }: &Named, make: fn(Vec<String>) -> Action, action, attempt, done: &str| {
-        let batch = target.find()?;
-        batch.send(attempt, make(hosts.clone()))?;
-        target.confirm(&batch, action, &format!("{}: {done}", printable(&hosts.join(", "))))
+pub(super) fn run(args: &HostArgs) -> Result<u8, CliError> {
+    let send = |HostListArgs { target, hosts }: &HostListArgs,
+                make_action: fn(Vec<String>) -> ControlAction,
+                action_name,
+                operation,
+                confirmation: &str| {
+        let batch = target.find_batch()?;
+        batch.send(operation, make_action(hosts.clone()))?;
+        target.print_confirmation(&batch, action_name, &format!("{}: {confirmation}", printable(&hosts.join(", "))))
     };
     match &args.command {
-        HostCommand::Add { target, hosts, cluster } => add(target, hosts, cluster.clone()),
-        HostCommand::Drain(named) => {
-            send(named, Action::Drain, "drain", "drain hosts of", "draining; running tasks will finish")
+        HostCommand::Add { target, hosts, cluster } => add_hosts(target, hosts, cluster.clone()),
+        HostCommand::Drain(host_list) => {
+            send(host_list, ControlAction::Drain, "drain", "drain hosts of", "draining; running tasks will finish")
         }
-        HostCommand::Undrain(named) => send(named, Action::Undrain, "undrain", "undrain hosts of", "back in use"),
-        HostCommand::Down(named) => send(named, Action::Down, "down", "declare hosts dead in", "declared dead"),
+        HostCommand::Undrain(host_list) => {
+            send(host_list, ControlAction::Undrain, "undrain", "undrain hosts of", "back in use")
+        }
+        HostCommand::Down(host_list) => {
+            send(host_list, ControlAction::Down, "down", "declare hosts dead in", "declared dead")
+        }
         HostCommand::Slots { target, host, slots } => {
-            let batch = target.find()?;
-            batch.send("change slots in", Action::Slots { hosts: vec![host.clone()], slots: *slots })?;
-            target.confirm(&batch, "slots", &format!("{}: slots set to {slots}", printable(host)))
+            let batch = target.find_batch()?;
+            batch.send("change slots in", ControlAction::Slots { hosts: vec![host.clone()], slots: *slots })?;
+            target.print_confirmation(&batch, "slots", &format!("{}: slots set to {slots}", printable(host)))
         }
     }
 }
 
-/// Resolves the hosts as `--hosts` would have when the batch started, and adds them one by one.
-fn add(target: &Target, hosts: &[String], cluster: Option<PathBuf>) -> Result<u8, Failure> {
-    let handle = target.find()?;
+/// Resolves the hosts with the batch's original host settings, and adds them one at a time.
+fn add_hosts(target: &TargetBatchArgs, hosts: &[String], cluster: Option<PathBuf>) -> Result<u8, CliError> {
+    let handle = target.find_batch()?;
     let batch = handle.partial_specification()?.batch;
-    let choice = batch.choice.clone().unwrap_or_default();
-    let file = choice.file.map(|file| batch.folder.join(file)).filter(|file| file.exists());
-    let found_before = cluster.is_none().then(|| file.zip(choice.origin));
-    let surroundings = Environment { found_before, ..Environment::of_process()? };
-    let options = HostOptions { cluster, hosts: hosts.to_vec(), jobs: choice.jobs, ..HostOptions::default() };
-    for host in options.request().resolve(&surroundings)?.cluster.hosts {
+    let host_request = batch.host_request.clone().unwrap_or_default();
+    let cluster_file = host_request.cluster_file.map(|path| batch.working_dir.join(path)).filter(|path| path.exists());
+    let previous_cluster_file = cluster.is_none().then(|| cluster_file.zip(host_request.origin));
+    let selection_env = HostSelectionEnv { previous_cluster_file, ..HostSelectionEnv::from_process()? };
+    let options = HostOptions { cluster, hosts: hosts.to_vec(), jobs: host_request.jobs, ..HostOptions::default() };
+    for host in options.to_request().resolve(&selection_env)?.cluster.hosts {
         handle.add_host("add a host to", &batch, &host)?;
-        target.confirm(&handle, "add-host", &format!("{}: added", printable(&host.name)))?;
+        target.print_confirmation(&handle, "add-host", &format!("{}: added", printable(&host.name)))?;
     }
     Ok(exit::SUCCESS)
 }

@@ -1,4 +1,4 @@
-//! `titan hosts`: looks at all hosts at once without copying anything to them, and says what to do about those that don't work.
+//! `titan hosts`: probes all hosts concurrently without uploading anything, and prints hints for the unusable ones.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -7,23 +7,23 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use serde_json::{Value, json};
-use titan_agent::gpu::detect::{Device, Inventory, Vendor};
+use titan_agent::gpu::detect::{GpuDevice, GpuInventory, GpuVendor};
 use titan_config::cluster::{Cluster, Host, Reach};
-use titan_config::text::{columns, printable};
+use titan_config::text::{display_width, printable};
 use titan_config::units::{human_duration, human_size};
-use titan_control::client::{Survey, survey};
+use titan_control::client::{ConnectivitySurvey, survey_connectivity};
 use titan_launch::allocation::{AllocationTerms, Allocator};
-use titan_launch::bootstrap::Requirements;
-use titan_launch::each_host::{Answer, on_each_host};
-use titan_launch::{LaunchError, Launcher, Launching, Shell, bootstrap, launcher_for, script};
+use titan_launch::bootstrap::AgentSettings;
+use titan_launch::each_host::{HostResult, on_each_host};
+use titan_launch::{HostShell, LaunchContext, LaunchError, Launcher, bootstrap, launcher_for, script};
 use titan_platform::machine;
-use titan_spec::hosts::{DEFAULT, HostSelection};
+use titan_spec::hosts::{DEFAULT_HOST_SUMMARY, HostSelection};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::exit::{self, Failure};
+use crate::exit::{self, CliError};
 use crate::host_options::HostOptions;
-use crate::signals::Signals;
-use crate::tell::print;
+use crate::signals::SignalListener;
+use crate::stdio::print;
 
 /// Check each host's connectivity, latency and resources, without uploading anything
 #[derive(Debug, Args)]
@@ -46,191 +46,205 @@ Examples:
 
 Exit codes: 0 if all hosts are usable, 1 if only some are, 3 if none is.";
 
-/// Number of round trips that are measured; the shortest counts.
-const ROUND_TRIPS: usize = 3;
+/// Number of round trips to measure per host. The shortest is reported.
+const ROUND_TRIP_SAMPLES: usize = 3;
 
-/// Measurements and facts of a host that could be reached.
+/// The result of successfully probing a host.
 #[derive(Debug, Clone)]
-struct Seen {
-    login: Duration,
-    round_trip: Duration,
+struct HostProbe {
+    login_time: Duration,
+    round_trip_time: Duration,
+    /// Key-value pairs from the probe script, such as `cores` and `memory_kib`.
     facts: BTreeMap<String, String>,
     is_local: bool,
 }
 
-impl Seen {
-    /// Returns whether the host has the agent already, or `None` for this machine, which needs no copy.
-    fn cached(&self) -> Option<bool> {
-        (!self.is_local).then(|| self.facts.get("cached").is_some_and(|folder| folder != "no"))
+impl HostProbe {
+    /// Returns whether the agent binary is cached on the host, or `None` for the local host, which needs no upload.
+    fn is_agent_cached(&self) -> Option<bool> {
+        (!self.is_local).then(|| self.facts.get("cached").is_some_and(|dir| dir != "no"))
     }
 
-    fn gpus(&self) -> Vec<Device> {
-        Inventory::parse(self.facts.get("gpus").map_or("", String::as_str).split(script::LINE_SEPARATOR)).devices
+    fn gpus(&self) -> Vec<GpuDevice> {
+        GpuInventory::parse(self.facts.get("gpus").map_or("", String::as_str).split(script::LINE_SEPARATOR)).devices
     }
 }
 
-pub(super) fn run(args: &HostsArgs) -> Result<u8, Failure> {
-    let HostSelection { source, cluster, .. } = args.place.select()?;
+pub(super) fn run(args: &HostsArgs) -> Result<u8, CliError> {
+    let HostSelection { summary, cluster, .. } = args.place.select()?;
     if !args.json {
-        crate::tell::to_stderr(&format!("titan: {}", source.as_deref().unwrap_or(DEFAULT)));
+        crate::stdio::print_stderr(&format!("titan: {}", summary.as_deref().unwrap_or(DEFAULT_HOST_SUMMARY)));
     }
     let survey = match args.detach && cluster.hosts.iter().any(|host| host.reach != Reach::Local) {
         true => Some(titan_engine::runtime::block_on(async {
-            let mut signals = Signals::listen()?;
-            let mut say = |line: &str| crate::tell::to_stderr(&format!("titan: {line}"));
+            let mut signals = SignalListener::install()?;
+            let mut report = |line: &str| crate::stdio::print_stderr(&format!("titan: {line}"));
             tokio::select! {
-                survey = survey(&cluster, &mut say) => Ok(survey?),
-                ending = signals.next() => Err(Failure::silent(exit::of_ending(ending))),
+                survey = survey_connectivity(&cluster, &mut report) => Ok(survey?),
+                reason = signals.next() => Err(CliError::silent(exit::for_shutdown(reason))),
             }
         })?),
         false => None,
     };
-    look_and_print(&cluster, args.json, survey.as_ref())
+    probe_and_print(&cluster, args.json, survey.as_ref())
 }
 
-/// Looks at the hosts of a cluster that is already resolved, and prints the result.
-pub(super) fn look_and_print(cluster: &Cluster, json: bool, survey: Option<&Survey>) -> Result<u8, Failure> {
-    let looks = probe_each_host(cluster)?;
-    let usable = looks.iter().filter(|(_, seen)| seen.is_ok()).count();
+/// Probes the hosts of a resolved cluster, prints the results, and returns the exit code.
+pub(super) fn probe_and_print(
+    cluster: &Cluster,
+    json: bool,
+    survey: Option<&ConnectivitySurvey>,
+) -> Result<u8, CliError> {
+    let results = probe_each_host(cluster)?;
+    let usable_count = results.iter().filter(|(_, result)| result.is_ok()).count();
     match json {
         true => {
-            let detached = survey.map(|Survey { unreachable, replicas }| {
-                let hosts: Vec<Value> = unreachable
+            let survey_json = survey.map(|ConnectivitySurvey { unreachable_peers, replicas }| {
+                let hosts: Vec<Value> = unreachable_peers
                     .iter()
-                    .map(|(host, lacks)| json!({"host": host, "unreachable": lacks, "lacks": lacks}))
+                    .map(|(host, unreachable_peers)| json!({"host": host, "unreachable": unreachable_peers, "lacks": unreachable_peers}))
                     .collect();
                 json!({"managers": replicas, "hosts": hosts})
             });
-            let hosts: Vec<Value> = looks.iter().map(host_json).collect();
-            crate::tell::print_json("hosts", json!({"hosts": hosts, "detached": detached}))?
+            let hosts: Vec<Value> = results.iter().map(host_json).collect();
+            crate::stdio::print_json("hosts", json!({"hosts": hosts, "detached": survey_json}))?
         }
-        false => print(table(&looks) + &survey.map(reach).unwrap_or_default())?,
+        false => print(format_table(&results) + &survey.map(format_survey).unwrap_or_default())?,
     };
-    Ok(match usable {
-        usable if usable == looks.len() => exit::SUCCESS,
+    Ok(match usable_count {
+        usable_count if usable_count == results.len() => exit::SUCCESS,
         0 => exit::NO_WORKERS,
         _ => exit::TASKS_FAILED,
     })
 }
 
-/// Probes all hosts. Of those that a pool requests alike, the first is allocated and stands for the others.
-fn probe_each_host(cluster: &Cluster) -> Result<Vec<Answer<Seen>>, Failure> {
-    let mut probed: Vec<Host> = Vec::new();
-    let mut index_of = |host: &Host| {
-        let is_alike = |last: &Host| host.pool().is_some() && (last.pool(), &last.reach) == (host.pool(), &host.reach);
-        if !probed.last().is_some_and(is_alike) {
-            probed.push(host.clone());
+/// Probes all hosts. If a pool has several identical hosts, only the first is allocated and probed, and the others
+/// share its result.
+fn probe_each_host(cluster: &Cluster) -> Result<Vec<HostResult<HostProbe>>, CliError> {
+    let mut hosts_to_probe: Vec<Host> = Vec::new();
+    let mut probe_index = |host: &Host| {
+        let is_identical =
+            |previous: &Host| host.pool().is_some() && (previous.pool(), &previous.reach) == (host.pool(), &host.reach);
+        if !hosts_to_probe.last().is_some_and(is_identical) {
+            hosts_to_probe.push(host.clone());
         }
-        probed.len() - 1
+        hosts_to_probe.len() - 1
     };
-    let indices: Vec<usize> = cluster.hosts.iter().map(&mut index_of).collect();
-    let probed = Cluster { hosts: probed, ..cluster.clone() };
-    let answers = ask_each_host(&probed, "hosts", |host, launching| async move { look(&host, &launching).await })?;
-    Ok(cluster.hosts.iter().zip(indices).map(|(host, index)| (host.name.clone(), answers[index].1.clone())).collect())
+    let indices: Vec<usize> = cluster.hosts.iter().map(&mut probe_index).collect();
+    let cluster_to_probe = Cluster { hosts: hosts_to_probe, ..cluster.clone() };
+    let results = run_on_each_host(&cluster_to_probe, "hosts", |host, context| async move {
+        probe_and_release(&host, &context).await
+    })?;
+    Ok(cluster.hosts.iter().zip(indices).map(|(host, index)| (host.name.clone(), results[index].1.clone())).collect())
 }
 
-/// Tells who would run a batch that is left to the hosts.
-fn reach(Survey { unreachable, replicas }: &Survey) -> String {
-    let names = |hosts: &[String]| hosts.iter().map(|host| printable(host)).collect::<Vec<_>>().join(", ");
-    let mut text = format!("\na detached batch would be managed by {}\n", names(replicas));
-    for (host, lacks) in unreachable.iter().filter(|(_, lacks)| !lacks.is_empty()) {
-        let _ = writeln!(text, "  {} cannot reach {}", printable(host), names(lacks));
+/// Formats the hosts that would manage a detached batch, and the hosts that cannot reach each other.
+fn format_survey(ConnectivitySurvey { unreachable_peers, replicas }: &ConnectivitySurvey) -> String {
+    let join_names = |hosts: &[String]| hosts.iter().map(|host| printable(host)).collect::<Vec<_>>().join(", ");
+    let mut text = format!("\na detached batch would be managed by {}\n", join_names(replicas));
+    for (host, unreachable_peers) in
+        unreachable_peers.iter().filter(|(_, unreachable_peers)| !unreachable_peers.is_empty())
+    {
+        let _ = writeln!(text, "  {} cannot reach {}", printable(host), join_names(unreachable_peers));
     }
     text
 }
 
-/// Runs `act` on all hosts side by side, unless a signal ends that. `purpose` names its temporary files.
-pub(super) fn ask_each_host<T, F>(
+/// Runs `action` on all hosts concurrently. Fails if a signal arrives first.
+///
+/// `purpose` is used in the names of temporary files.
+pub(super) fn run_on_each_host<T, F>(
     cluster: &Cluster,
     purpose: &str,
-    act: impl Fn(Host, Arc<Launching>) -> F + Clone + Send + Sync + 'static,
-) -> Result<Vec<Answer<T>>, Failure>
+    action: impl Fn(Host, Arc<LaunchContext>) -> F + Clone + Send + Sync + 'static,
+) -> Result<Vec<HostResult<T>>, CliError>
 where
     T: Send + 'static,
     F: Future<Output = Result<T, LaunchError>> + Send,
 {
-    let launching = Arc::new(Launching::new(cluster, &format!("{purpose}-{}", std::process::id()), None)?);
+    let context = Arc::new(LaunchContext::new(cluster, &format!("{purpose}-{}", std::process::id()), None)?);
     titan_engine::runtime::block_on(async {
-        let mut signals = Signals::listen()?;
+        let mut signals = SignalListener::install()?;
         tokio::select! {
-            told = on_each_host(cluster, &launching, act) => Ok(told),
-            ending = signals.next() => Err(Failure::silent(exit::of_ending(ending))),
+            results = on_each_host(cluster, &context, action) => Ok(results),
+            reason = signals.next() => Err(CliError::silent(exit::for_shutdown(reason))),
         }
     })
 }
 
-async fn look(host: &Host, launching: &Launching) -> Result<Seen, LaunchError> {
-    let launcher = launcher_for(host, &launching.ssh);
-    let seen = probe(host, &*launcher, launching).await;
+async fn probe_and_release(host: &Host, context: &LaunchContext) -> Result<HostProbe, LaunchError> {
+    let launcher = launcher_for(host, &context.ssh);
+    let result = probe_host(host, &*launcher, context).await;
     if let Some(allocator) = launcher.allocator() {
-        allocator.release(launching).await;
+        allocator.release(context).await;
     }
-    seen
+    result
 }
 
-async fn probe(host: &Host, launcher: &dyn Launcher, launching: &Launching) -> Result<Seen, LaunchError> {
-    let mut shell = launcher.shell(launching).await?;
-    let mut facts = bootstrap::probe(&mut shell, &Requirements::of(host), &launching.binaries).await?;
+async fn probe_host(host: &Host, launcher: &dyn Launcher, context: &LaunchContext) -> Result<HostProbe, LaunchError> {
+    let mut shell = launcher.shell(context).await?;
+    let mut facts = bootstrap::probe(&mut shell, &AgentSettings::from_host(host), &context.binaries).await?;
     if host.reach == Reach::Local && host.agent.is_none() {
         add_local_facts(&mut facts);
     } else {
-        launching.binaries.require(host.agent.as_deref(), facts.get("uname").map_or("", String::as_str)).await?;
+        context.binaries.ensure_available(host.agent.as_deref(), facts.get("uname").map_or("", String::as_str)).await?;
     }
     if let Some(terms) = launcher.allocator().and_then(Allocator::terms) {
         limit_to_allocation(&mut facts, &terms);
     }
-    let round_trip = round_trip(&mut shell).await?;
-    Ok(Seen { login: shell.login, round_trip, facts, is_local: host.reach == Reach::Local })
+    let round_trip_time = measure_round_trip(&mut shell).await?;
+    Ok(HostProbe { login_time: shell.login_time, round_trip_time, facts, is_local: host.reach == Reach::Local })
 }
 
-/// Adds the facts that the probe can find only in `/proc`.
+/// Fills in the facts that the probe script cannot determine on a system without `/proc`.
 fn add_local_facts(facts: &mut BTreeMap<String, String>) {
     let load = titan_platform::machine::load_average().ok().map(|average| ("load", format!("{average:.2}")));
-    let known = [("cores", machine::cores().to_string()), ("memory_kib", (machine::memory_bytes() >> 10).to_string())];
-    for (name, value) in known.into_iter().chain(load) {
+    let local_facts =
+        [("cores", machine::cores().to_string()), ("memory_kib", (machine::memory_bytes() >> 10).to_string())];
+    for (name, value) in local_facts.into_iter().chain(load) {
         facts.entry(name.to_owned()).or_insert(value);
     }
 }
 
-/// The probe sees the whole node, of which tasks may use only what is allocated.
+/// Caps the cores and memory at the size of the allocation, because the probe script reports those of the entire node.
 fn limit_to_allocation(facts: &mut BTreeMap<String, String>, terms: &AllocationTerms) {
     let limits = [("cores", terms.cores.map(u64::from)), ("memory_kib", terms.memory_bytes.map(|bytes| bytes >> 10))];
     for (name, limit) in limits.into_iter().filter_map(|(name, limit)| Some((name, limit?))) {
-        let of_node = facts.get(name).and_then(|value| value.parse().ok());
-        facts.insert(name.to_owned(), limit.min(of_node.unwrap_or(limit)).to_string());
+        let node_total = facts.get(name).and_then(|value| value.parse().ok());
+        facts.insert(name.to_owned(), limit.min(node_total.unwrap_or(limit)).to_string());
     }
 }
 
-/// Measures the time from a line sent to the shell to its answer, and returns the shortest.
-async fn round_trip(shell: &mut Shell) -> Result<Duration, LaunchError> {
+/// Returns the shortest round-trip time of an `echo` command in the host's shell.
+async fn measure_round_trip(shell: &mut HostShell) -> Result<Duration, LaunchError> {
     let mut shortest = Duration::MAX;
-    for _ in 0..ROUND_TRIPS {
-        let begun = Instant::now();
-        let answer = async {
+    for _ in 0..ROUND_TRIP_SAMPLES {
+        let started = Instant::now();
+        let echo = async {
             shell.writer.write_all(b"echo\n").await?;
             shell.writer.flush().await?;
             shell.reader.read_u8().await
         };
-        if let Err(error) = answer.await {
-            return Err(LaunchError::ended(&error.to_string(), ""));
+        if let Err(error) = echo.await {
+            return Err(LaunchError::shell_exited(&error.to_string(), ""));
         }
-        shortest = shortest.min(begun.elapsed());
+        shortest = shortest.min(started.elapsed());
     }
     Ok(shortest)
 }
 
-fn table(looks: &[Answer<Seen>]) -> String {
-    let head = ["HOST", "LOGIN", "ROUND TRIP", "SYSTEM", "TARGET", "CORES", "MEMORY", "LOAD", "AGENT"];
-    let mut rows = vec![head.map(str::to_owned).to_vec()];
-    rows.extend(looks.iter().filter_map(|(name, seen)| Some(row(name, seen.as_ref().ok()?))));
+fn format_table(results: &[HostResult<HostProbe>]) -> String {
+    let header = ["HOST", "LOGIN", "ROUND TRIP", "SYSTEM", "TARGET", "CORES", "MEMORY", "LOAD", "AGENT"];
+    let mut rows = vec![header.map(str::to_owned).to_vec()];
+    rows.extend(results.iter().filter_map(|(name, result)| Some(table_row(name, result.as_ref().ok()?))));
     let gpus: Vec<String> =
-        looks.iter().filter_map(|(_, seen)| Some(describe_gpus(&seen.as_ref().ok()?.gpus()))).collect();
+        results.iter().filter_map(|(_, result)| Some(describe_gpus(&result.as_ref().ok()?.gpus()))).collect();
     if gpus.iter().any(|gpus| !gpus.is_empty()) {
         rows.iter_mut().zip(["GPUS".to_owned()].into_iter().chain(gpus)).for_each(|(row, gpus)| row.push(gpus));
     }
-    let mut text = if rows.len() > 1 { aligned(&rows) } else { String::new() };
-    for (name, seen) in looks {
-        if let Err(error) = seen {
+    let mut text = if rows.len() > 1 { align_columns(&rows) } else { String::new() };
+    for (name, result) in results {
+        if let Err(error) = result {
             let hint = error.hint.as_ref().map(|hint| format!("\n    {hint}")).unwrap_or_default();
             text.push_str(&format!("{}: {}{hint}\n", printable(name), error.reason));
         }
@@ -238,20 +252,20 @@ fn table(looks: &[Answer<Seen>]) -> String {
     text
 }
 
-fn row(name: &str, seen: &Seen) -> Vec<String> {
-    let fact = |name: &str| seen.facts.get(name).map(|value| printable(value)).unwrap_or_default();
-    let memory = kib(&seen.facts, "memory_kib").map(human_size).unwrap_or_default();
-    let agent = match seen.cached() {
+fn table_row(name: &str, probe: &HostProbe) -> Vec<String> {
+    let fact = |name: &str| probe.facts.get(name).map(|value| printable(value)).unwrap_or_default();
+    let memory = kib_fact_as_bytes(&probe.facts, "memory_kib").map(human_size).unwrap_or_default();
+    let agent = match probe.is_agent_cached() {
         None => "built in",
         Some(true) => "cached",
         Some(false) => "not cached",
     };
     vec![
         printable(name),
-        human_duration(seen.login),
-        human_duration(seen.round_trip),
+        human_duration(probe.login_time),
+        human_duration(probe.round_trip_time),
         fact("system"),
-        target(&fact("uname")),
+        target_name(&fact("uname")),
         fact("cores"),
         memory,
         fact("load"),
@@ -259,21 +273,24 @@ fn row(name: &str, seen: &Seen) -> Vec<String> {
     ]
 }
 
-/// Counts the devices of each model, as in `2 x NVIDIA A100 (40 GiB), 1 in use`.
-fn describe_gpus(devices: &[Device]) -> String {
-    let models = devices.chunk_by(|a, b| (&a.name, a.memory_bytes) == (&b.name, b.memory_bytes)).map(|same| {
-        let memory =
-            if same[0].memory_bytes == 0 { String::new() } else { format!(" ({})", human_size(same[0].memory_bytes)) };
-        format!("{} x {}{memory}", same.len(), printable(&same[0].name))
+/// Summarizes the GPUs by model, as in `2 x NVIDIA A100 (40 GiB), 1 in use`.
+fn describe_gpus(devices: &[GpuDevice]) -> String {
+    let models = devices.chunk_by(|a, b| (&a.name, a.memory_bytes) == (&b.name, b.memory_bytes)).map(|group| {
+        let memory = if group[0].memory_bytes == 0 {
+            String::new()
+        } else {
+            format!(" ({})", human_size(group[0].memory_bytes))
+        };
+        format!("{} x {}{memory}", group.len(), printable(&group[0].name))
     });
     let in_use = devices.iter().filter(|device| device.is_in_use()).count();
     models.chain((in_use > 0).then(|| format!("{in_use} in use"))).collect::<Vec<_>>().join(", ")
 }
 
-fn gpu_json(device: &Device) -> Value {
+fn gpu_json(device: &GpuDevice) -> Value {
     let vendor = match device.vendor {
-        Vendor::Nvidia => "nvidia",
-        Vendor::Amd => "amd",
+        GpuVendor::Nvidia => "nvidia",
+        GpuVendor::Amd => "amd",
     };
     json!({
         "vendor": vendor, "index": device.index, "name": device.name, "memory": device.memory_bytes,
@@ -281,22 +298,22 @@ fn gpu_json(device: &Device) -> Value {
     })
 }
 
-fn target(uname: &str) -> String {
+fn target_name(uname: &str) -> String {
     titan_launch::binaries::target_name(uname).map_or_else(|| uname.to_owned(), str::to_owned)
 }
 
-fn kib(facts: &BTreeMap<String, String>, name: &str) -> Option<u64> {
+fn kib_fact_as_bytes(facts: &BTreeMap<String, String>, name: &str) -> Option<u64> {
     facts.get(name)?.parse::<u64>().ok()?.checked_mul(1 << 10)
 }
 
-/// Puts rows below each other, each column as wide as its widest cell.
-pub(super) fn aligned(rows: &[Vec<String>]) -> String {
-    let width = |column: usize| rows.iter().map(|row| columns(&row[column])).max().unwrap_or(0);
-    let widths: Vec<usize> = (0..rows[0].len()).map(width).collect();
+/// Formats rows as a table, padding each column to its widest cell.
+pub(super) fn align_columns(rows: &[Vec<String>]) -> String {
+    let column_width = |column: usize| rows.iter().map(|row| display_width(&row[column])).max().unwrap_or(0);
+    let widths: Vec<usize> = (0..rows[0].len()).map(column_width).collect();
     let mut text = String::new();
     for row in rows {
         let cells = row.iter().zip(&widths).map(|(cell, width)| {
-            let padding = " ".repeat(width - columns(cell));
+            let padding = " ".repeat(width - display_width(cell));
             format!("{cell}{padding}")
         });
         text.push_str(cells.collect::<Vec<_>>().join("  ").trim_end());
@@ -305,26 +322,26 @@ pub(super) fn aligned(rows: &[Vec<String>]) -> String {
     text
 }
 
-fn host_json((name, seen): &Answer<Seen>) -> Value {
-    let seen = match seen {
-        Ok(seen) => seen,
+fn host_json((name, result): &HostResult<HostProbe>) -> Value {
+    let probe = match result {
+        Ok(probe) => probe,
         Err(error) => return json!({ "host": name, "usable": false, "reason": error.reason, "hint": error.hint }),
     };
-    let fact = |name: &str| seen.facts.get(name).cloned();
-    let number = |name: &str| seen.facts.get(name).and_then(|value| value.parse::<f64>().ok());
+    let fact = |name: &str| probe.facts.get(name).cloned();
+    let numeric_fact = |name: &str| probe.facts.get(name).and_then(|value| value.parse::<f64>().ok());
     json!({
         "host": name,
         "usable": true,
         "reason": null,
         "hint": null,
-        "login_seconds": seen.login.as_secs_f64(),
-        "round_trip_seconds": seen.round_trip.as_secs_f64(),
+        "login_seconds": probe.login_time.as_secs_f64(),
+        "round_trip_seconds": probe.round_trip_time.as_secs_f64(),
         "system": fact("system"),
-        "target": fact("uname").map(|uname| target(&uname)),
-        "cores": number("cores").map(|cores| cores as u64),
-        "memory": kib(&seen.facts, "memory_kib"),
-        "load": number("load"),
-        "gpus": seen.gpus().iter().map(gpu_json).collect::<Vec<_>>(),
-        "agent_cached": seen.cached(),
+        "target": fact("uname").map(|uname| target_name(&uname)),
+        "cores": numeric_fact("cores").map(|cores| cores as u64),
+        "memory": kib_fact_as_bytes(&probe.facts, "memory_kib"),
+        "load": numeric_fact("load"),
+        "gpus": probe.gpus().iter().map(gpu_json).collect::<Vec<_>>(),
+        "agent_cached": probe.is_agent_cached(),
     })
 }

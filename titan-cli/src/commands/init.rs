@@ -1,4 +1,4 @@
-//! `titan init [HOST…]`: writes a commented cluster.toml, unless there is one already, then looks at its hosts.
+//! `titan init`: creates a commented `cluster.toml` and probes its hosts. An existing file is never overwritten.
 
 use std::fs::{self, OpenOptions};
 use std::io::Write;
@@ -8,10 +8,10 @@ use clap::Args;
 use titan_config::cluster::destination::Destination;
 use titan_config::cluster::{Cluster, Trust};
 use titan_config::ranges;
-use titan_spec::hosts::{MOST_HOSTS, THIS_MACHINE};
+use titan_spec::hosts::{LOCAL_HOST_SHORTHAND, MAX_HOSTS};
 
-use super::hosts::look_and_print;
-use crate::exit::{self, Failure};
+use super::hosts::probe_and_print;
+use crate::exit::{self, CliError};
 
 /// Create a cluster.toml in the current directory and check its hosts
 #[derive(Debug, Args)]
@@ -27,68 +27,69 @@ Examples:
   titan init render1 render2   Create a cluster file with two hosts
   titan init                   Create a cluster file that lists the hosts from ~/.ssh/config as comments";
 
-const FILE: &str = "cluster.toml";
-/// Every key with its default. The written file ends with this text, as comments.
-const EXAMPLE: &str = include_str!("../../../cluster.toml.example");
-/// Most hosts of the ssh config that are listed.
-const MAX_LISTED: usize = 100;
+const CLUSTER_FILE: &str = "cluster.toml";
+/// Lists every setting with its default. Appended to the generated file as comments.
+const EXAMPLE_CONFIG: &str = include_str!("../../../cluster.toml.example");
+/// Maximum number of hosts to suggest from the SSH config.
+const MAX_SUGGESTED_HOSTS: usize = 100;
 
-pub(super) fn run(args: &InitArgs) -> Result<u8, Failure> {
-    let known = known_hosts();
+pub(super) fn run(args: &InitArgs) -> Result<u8, CliError> {
+    let suggested_hosts = read_ssh_config_hosts();
     let text = match args.hosts.is_empty() {
-        true => document(&known, "# "),
-        false => document(&checked(&args.hosts)?, ""),
+        true => render_cluster_file(&suggested_hosts, "# "),
+        false => render_cluster_file(&expand_and_validate_hosts(&args.hosts)?, ""),
     };
-    let cluster = Cluster::parse(&text, Path::new(FILE), Trust::Named)?;
-    write_new(&text)?;
-    crate::tell::to_stderr(&format!("titan: wrote ./{FILE}"));
+    let cluster = Cluster::parse(&text, Path::new(CLUSTER_FILE), Trust::Named)?;
+    create_cluster_file(&text)?;
+    crate::stdio::print_stderr(&format!("titan: wrote ./{CLUSTER_FILE}"));
     if cluster.hosts.is_empty() {
-        let remedy = if known.is_empty() {
+        let hint = if suggested_hosts.is_empty() {
             "add a [[host]] section to the file"
         } else {
             "uncomment the hosts that you want to use"
         };
-        crate::tell::to_stderr(&format!(
-            "titan: {remedy}, then run 'titan hosts'; until {FILE} lists a host, pass --local (or remove the file) to \
+        crate::stdio::print_stderr(&format!(
+            "titan: {hint}, then run 'titan hosts'; until {CLUSTER_FILE} lists a host, pass --local (or remove the file) to \
              run a batch in this directory"
         ));
         return Ok(exit::SUCCESS);
     }
-    let code = look_and_print(&cluster, false, None)?;
+    let code = probe_and_print(&cluster, false, None)?;
     if code == exit::NO_WORKERS {
-        crate::tell::to_stderr(&format!(
-            "titan: no host is usable; fix the hosts in ./{FILE}, or remove the file: rm {FILE}"
+        crate::stdio::print_stderr(&format!(
+            "titan: no host is usable; fix the hosts in ./{CLUSTER_FILE}, or remove the file: rm {CLUSTER_FILE}"
         ));
     }
     Ok(code)
 }
 
-fn checked(hosts: &[String]) -> Result<Vec<String>, Failure> {
-    let mut checked = Vec::new();
+fn expand_and_validate_hosts(hosts: &[String]) -> Result<Vec<String>, CliError> {
+    let mut expanded_hosts = Vec::new();
     for host in hosts.iter().flat_map(|list| ranges::split(list)) {
-        let invalid =
-            |problem| Failure::plain(exit::USAGE, format!("'{}' {problem}", titan_config::text::shorten(host)));
-        checked.extend(ranges::expand(host, MOST_HOSTS).map_err(invalid)?);
+        let usage_error =
+            |message| CliError::new(exit::USAGE, format!("'{}' {message}", titan_config::text::shorten(host)));
+        expanded_hosts.extend(ranges::expand(host, MAX_HOSTS).map_err(usage_error)?);
     }
-    for host in checked.iter().filter(|host| *host != THIS_MACHINE) {
-        Destination::parse(host).map_err(|error| Failure::plain(exit::USAGE, error))?;
+    for host in expanded_hosts.iter().filter(|host| *host != LOCAL_HOST_SHORTHAND) {
+        Destination::parse(host).map_err(|error| CliError::new(exit::USAGE, error))?;
     }
-    Ok(checked)
+    Ok(expanded_hosts)
 }
 
-fn document(hosts: &[String], comment: &str) -> String {
+/// Renders the contents of the cluster file. Pass `"# "` as `line_prefix` to comment out the hosts.
+fn render_cluster_file(hosts: &[String], line_prefix: &str) -> String {
     let mut text = String::from("# Hosts for batches started from this directory. Check them with `titan hosts`.\n\n");
     for host in hosts {
-        let reach = match host == THIS_MACHINE {
+        let connection_setting = match host == LOCAL_HOST_SHORTHAND {
             true => "local = true".to_owned(),
             false => format!("ssh = {}", toml::Value::String(host.clone())),
         };
-        text.push_str(&format!("{comment}[[host]]\n{comment}{reach}\n\n"));
+        text.push_str(&format!("{line_prefix}[[host]]\n{line_prefix}{connection_setting}\n\n"));
     }
     text.push_str("# All other settings, with their defaults. A host setting applies to the preceding [[host]];\n");
     text.push_str("# settings for all hosts go in [defaults].\n#\n");
-    for line in EXAMPLE.lines() {
-        // Lines that aren't comments in the example become comments here.
+    for line in EXAMPLE_CONFIG.lines() {
+        // Comment out the example's settings.
         let is_comment = line.starts_with('#') || line.is_empty();
         text.push_str(if is_comment { "" } else { "# " });
         text.push_str(line);
@@ -97,41 +98,41 @@ fn document(hosts: &[String], comment: &str) -> String {
     text
 }
 
-fn write_new(text: &str) -> Result<(), Failure> {
-    let mut file = OpenOptions::new().write(true).create_new(true).open(FILE).map_err(|error| match error.kind() {
+fn create_cluster_file(text: &str) -> Result<(), CliError> {
+    let mut file = OpenOptions::new().write(true).create_new(true).open(CLUSTER_FILE).map_err(|error| match error.kind() {
         std::io::ErrorKind::AlreadyExists => {
             let hint = format!(
-                "run 'titan hosts' to check its hosts, edit the file, or rename the file: mv {FILE} {FILE}.old"
+                "run 'titan hosts' to check its hosts, edit the file, or rename the file: mv {CLUSTER_FILE} {CLUSTER_FILE}.old"
             );
-            Failure::hinted(exit::USAGE, format!("./{FILE} already exists"), hint)
+            CliError::with_hint(exit::USAGE, format!("./{CLUSTER_FILE} already exists"), hint)
         }
-        _ => Failure::plain(exit::CANNOT_WRITE, format!("cannot write ./{FILE}: {error}")),
+        _ => CliError::new(exit::CANNOT_WRITE, format!("cannot write ./{CLUSTER_FILE}: {error}")),
     })?;
     file.write_all(text.as_bytes())
-        .map_err(|error| Failure::plain(exit::CANNOT_WRITE, format!("cannot write ./{FILE}: {error}")))
+        .map_err(|error| CliError::new(exit::CANNOT_WRITE, format!("cannot write ./{CLUSTER_FILE}: {error}")))
 }
 
-/// Returns the host names in the user's ssh config, without wildcards.
-fn known_hosts() -> Vec<String> {
-    let config: Option<PathBuf> = dirs::home_dir().map(|home| home.join(".ssh").join("config"));
-    let bytes = config.and_then(|path| fs::read(path).ok()).unwrap_or_default();
-    ssh_config_hosts(&String::from_utf8_lossy(&titan_config::saved::text(bytes)))
+/// Returns the host names in the user's SSH config, excluding wildcard patterns.
+fn read_ssh_config_hosts() -> Vec<String> {
+    let config_path: Option<PathBuf> = dirs::home_dir().map(|home| home.join(".ssh").join("config"));
+    let bytes = config_path.and_then(|path| fs::read(path).ok()).unwrap_or_default();
+    parse_ssh_config_hosts(&String::from_utf8_lossy(&titan_config::encoding::normalize_text(bytes)))
 }
 
-fn ssh_config_hosts(text: &str) -> Vec<String> {
-    let names = text.lines().filter_map(host_line).flat_map(str::split_whitespace);
+fn parse_ssh_config_hosts(text: &str) -> Vec<String> {
+    let names = text.lines().filter_map(parse_host_line).flat_map(str::split_whitespace);
     let mut hosts: Vec<String> = Vec::new();
     for name in names.filter(|name| !name.contains(['*', '?', '!', '"'])) {
         let is_new = !hosts.iter().any(|host| host == name);
-        if is_new && hosts.len() < MAX_LISTED && Destination::parse(name).is_ok() {
+        if is_new && hosts.len() < MAX_SUGGESTED_HOSTS && Destination::parse(name).is_ok() {
             hosts.push(name.to_owned());
         }
     }
     hosts
 }
 
-/// Returns the names after the keyword `Host`.
-fn host_line(line: &str) -> Option<&str> {
+/// Returns the names in a `Host` line, or `None` for any other line.
+fn parse_host_line(line: &str) -> Option<&str> {
     let (keyword, names) = line.trim().split_once([' ', '\t', '='])?;
     keyword.eq_ignore_ascii_case("host").then_some(names)
 }
@@ -141,17 +142,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_names_of_an_ssh_config_are_found_and_wildcards_left_out() {
+    fn ssh_config_hosts_exclude_wildcard_patterns() {
         let config = "Host a b *.lab\n  HostName x\nhost=c\nHost !d e? a\nMatch host z\n";
-        assert_eq!(ssh_config_hosts(config), ["a", "b", "c"]);
+        assert_eq!(parse_ssh_config_hosts(config), ["a", "b", "c"]);
     }
 
     #[test]
-    fn what_is_written_can_be_read() {
-        let text = document(&["render1".to_owned(), "me@[::1]:2222".to_owned()], "");
-        let cluster = Cluster::parse(&text, Path::new(FILE), Trust::Found).expect("it is ours");
+    fn generated_cluster_file_is_valid() {
+        let text = render_cluster_file(&["render1".to_owned(), "me@[::1]:2222".to_owned()], "");
+        let cluster =
+            Cluster::parse(&text, Path::new(CLUSTER_FILE), Trust::Found).expect("generated file should parse");
         assert_eq!(cluster.hosts.len(), 2, "{text}");
-        let commented = document(&["render1".to_owned()], "# ");
-        assert_eq!(Cluster::parse(&commented, Path::new(FILE), Trust::Found).expect("it is ours").hosts.len(), 0);
+        let commented = render_cluster_file(&["render1".to_owned()], "# ");
+        assert_eq!(
+            Cluster::parse(&commented, Path::new(CLUSTER_FILE), Trust::Found)
+                .expect("generated file should parse")
+                .hosts
+                .len(),
+            0
+        );
     }
 }

@@ -1,5 +1,7 @@
-//! Opens batches that titan 0.1.0 has stored (format 1). It stored the words that were typed, so they are parsed again here, with all that it
-//! had recorded beside them: the result is the same batch as a value.
+//! Loads batches that were stored by Titan 0.1.0 (format 1).
+//!
+//! That version stored the command line instead of a batch specification. This module parses the command line again and
+//! combines it with the other stored fields to rebuild the specification.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -9,190 +11,213 @@ use clap::Parser;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use titan::Error;
-use titan_config::pattern::language::Language;
+use titan_config::templates::parser::TemplateParser;
 use titan_config::text::printable;
-use titan_config::values::combine::{Filter, Reading};
+use titan_config::values::combine::{RowFilter, ValueReadOptions};
 use titan_proto::codec;
 use titan_proto::files::BlobId;
 use titan_spec::batch::job::KernelRun;
-use titan_spec::batch::lists::Earlier as Rules;
-use titan_spec::batch::{Batch, FileMark, Job, Kind, Lists, Origin, Source, SourceKind, Values};
-use titan_spec::batch_file::{RecordedFile, Surroundings};
-use titan_spec::hosts::Environment;
-use titan_store::intake::Intake;
-use titan_store::specification::{Earlier, Heading, Specification};
+use titan_spec::batch::lists::LegacyListOptions;
+use titan_spec::batch::{
+    Batch, BatchFileInfo, BatchKind, ClusterFileOrigin, Job, JobValues, ListSource, ListSourceKind, ValueLists,
+};
+use titan_spec::batch_file::{BatchFileContext, LegacyBatchFile};
+use titan_spec::hosts::HostSelectionEnv;
+use titan_store::saved_pipe::SavedPipe;
+use titan_store::specification::{BatchHeader, BatchSpecification, LegacySpecification};
 
 use crate::commands::batch::BatchArgs;
 use crate::commands::map::args::MapArgs;
 use crate::commands::map::{self, job, lists, sources};
-use crate::commands::{Cli, Command, batch};
-use crate::exit::{self, Failure};
+use crate::commands::{Cli, CliCommand, batch};
+use crate::exit::{self, CliError};
 use crate::options::CommonOptions;
 
-/// File in a batch's directory that says that its values are read by the present rules. Builds after 0.1.0 made it.
-const MARK: &str = "tables";
+/// Marker file in the batch directory, created by builds after 0.1.0. If it exists, values are parsed with the current
+/// rules instead of the 0.1.0 rules.
+const TABLES_MARKER_FILE: &str = "tables";
 
-/// All that titan 0.1.0 recorded of a batch.
+/// The record that Titan 0.1.0 stored for a batch.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Recorded {
-    heading: Heading,
-    /// Words that were typed after `titan`.
-    words: Vec<Vec<u8>>,
-    /// Absolute path of the folder in which they were typed.
-    folder: Vec<u8>,
-    /// Cluster file that was found, if nobody named one.
-    cluster: Option<(Vec<u8>, Origin)>,
-    /// Variables that were copied for tasks.
-    variables: Vec<(Vec<u8>, Vec<u8>)>,
+struct LegacyBatchRecord {
+    header: BatchHeader,
+    /// The command-line arguments, without the program name.
+    args: Vec<Vec<u8>>,
+    /// Absolute path of the directory in which the command was run.
+    working_dir: Vec<u8>,
+    /// The cluster file that was discovered automatically, if none was specified.
+    cluster_file: Option<(Vec<u8>, ClusterFileOrigin)>,
+    /// Environment variables that were captured for the tasks.
+    env: Vec<(Vec<u8>, Vec<u8>)>,
     secret: u64,
-    /// Seed of random orders.
-    seed: u64,
-    /// Names of the columns, as the sources' first lines gave them when the batch began.
-    names: Vec<Vec<u8>>,
-    /// All of stdin, if it was read before anything began.
+    shuffle_seed: u64,
+    /// Column names from the sources' header lines, as read when the batch started.
+    column_names: Vec<Vec<u8>>,
+    /// The contents of stdin, if it was read in full before the batch started.
     stdin: Option<Vec<u8>>,
-    /// Number of slots that a kernel's work was divided for.
+    /// Number of slots that a kernel's work was planned for.
     slots: u32,
-    /// The batch file, if the batch was made of one.
-    file: Option<RecordedFile>,
+    /// The batch file, for a batch started with `titan batch`.
+    batch_file: Option<LegacyBatchFile>,
 }
 
-pub(crate) fn convert(earlier: &Earlier<'_>) -> Result<Specification, Error> {
-    let recorded = Recorded::read(earlier.body)?;
-    let batch = recorded.batch(earlier.directory)?;
-    Ok(Specification { heading: recorded.heading, secret: recorded.secret, batch })
+/// Rebuilds the full specification of a legacy batch.
+pub(crate) fn convert(legacy: &LegacySpecification<'_>) -> Result<BatchSpecification, Error> {
+    let record = LegacyBatchRecord::decode(legacy.body)?;
+    let batch = record.to_batch(legacy.batch_dir)?;
+    Ok(BatchSpecification { header: record.header, secret: record.secret, batch })
 }
 
-/// Converts as much of a batch as is needed to end it: its hosts. If they can't be found out any more, there are none.
-pub(crate) fn convert_hosts(earlier: &Earlier<'_>) -> Result<Specification, Error> {
-    let recorded = Recorded::read(earlier.body)?;
-    let found = recorded.command().and_then(|command| match &command {
-        Command::Run(args) => recorded.begun(&args.common, Kind::Kernel),
-        Command::Map(args) => recorded.begun(&args.common, Kind::Command),
-        Command::Batch(args) => recorded.begun(&args.common, Kind::Command),
-        _ => Err(none()),
+/// Rebuilds only the hosts of a legacy batch, which is enough to cancel it.
+///
+/// If the hosts can no longer be resolved, prints a warning and returns a batch without hosts.
+pub(crate) fn convert_hosts(legacy: &LegacySpecification<'_>) -> Result<BatchSpecification, Error> {
+    let record = LegacyBatchRecord::decode(legacy.body)?;
+    let result = record.parse_command().and_then(|command| match &command {
+        CliCommand::Run(args) => record.base_batch(&args.common, BatchKind::Kernel),
+        CliCommand::Map(args) => record.base_batch(&args.common, BatchKind::Command),
+        CliCommand::Batch(args) => record.base_batch(&args.common, BatchKind::Command),
+        _ => Err(unsupported_command()),
     });
-    let batch = found.unwrap_or_else(|failure| {
-        crate::tell::to_stderr(&failure.text().unwrap_or_default());
-        crate::tell::to_stderr(
+    let batch = result.unwrap_or_else(|failure| {
+        crate::stdio::print_stderr(&failure.render().unwrap_or_default());
+        crate::stdio::print_stderr(
             "titan: cannot determine the batch's hosts; any tasks still running will stop when the lease expires",
         );
         Batch::default()
     });
-    Ok(Specification { heading: recorded.heading, secret: recorded.secret, batch })
+    Ok(BatchSpecification { header: record.header, secret: record.secret, batch })
 }
 
-/// Returns the mark of the file that a batch was made of. `body` is what titan 0.1.0 has recorded.
-pub(crate) fn file_mark(body: &[u8]) -> Option<FileMark> {
-    let file = Recorded::read(body).ok()?.file?;
+/// Returns the path and hash of the batch file that a legacy batch was created from. `body` is the encoded record.
+pub(crate) fn batch_file_info(body: &[u8]) -> Option<BatchFileInfo> {
+    let file = LegacyBatchRecord::decode(body).ok()?.batch_file?;
     let path = PathBuf::from(OsString::from_vec(file.path));
-    Some(FileMark { shown: path.clone(), path, text: BlobId(Sha256::digest(&file.text).into()) })
+    Some(BatchFileInfo { display_path: path.clone(), path, content_hash: BlobId(Sha256::digest(&file.text).into()) })
 }
 
-impl Recorded {
-    fn read(body: &[u8]) -> Result<Self, Error> {
-        codec::decode_long(body).map_err(Error::local)
+impl LegacyBatchRecord {
+    fn decode(body: &[u8]) -> Result<Self, Error> {
+        codec::decode_large(body).map_err(Error::local)
     }
 
-    /// Parses the words that were typed.
-    fn command(&self) -> Result<Command, Failure> {
-        let words = self.words.iter().cloned().map(OsString::from_vec);
-        let parsed = Cli::try_parse_from(std::iter::once(OsString::from("titan")).chain(words));
-        let parsed = parsed.map_err(|error| Failure::plain(exit::CANNOT_WRITE, error.to_string().trim_end()))?;
-        parsed.command.ok_or_else(none)
+    /// Parses the stored command line.
+    fn parse_command(&self) -> Result<CliCommand, CliError> {
+        let args = self.args.iter().cloned().map(OsString::from_vec);
+        let parsed = Cli::try_parse_from(std::iter::once(OsString::from("titan")).chain(args));
+        let parsed = parsed.map_err(|error| CliError::new(exit::CANNOT_WRITE, error.to_string().trim_end()))?;
+        parsed.command.ok_or_else(unsupported_command)
     }
 
-    fn folder(&self) -> &Path {
-        Path::new(OsStr::from_bytes(&self.folder))
+    fn working_dir(&self) -> &Path {
+        Path::new(OsStr::from_bytes(&self.working_dir))
     }
 
-    /// Makes the batch as it was begun, without its jobs.
-    fn begun(&self, common: &CommonOptions, kind: Kind) -> Result<Batch, Failure> {
-        let found = self.cluster.as_ref();
-        let found = found.map(|(path, origin)| (PathBuf::from(OsStr::from_bytes(path)), *origin));
-        let folder = self.folder().to_owned();
-        let facts =
-            Environment { current_dir: folder.clone(), found_before: Some(found), ..Environment::of_process()? };
-        let place = common.place.request().resolve(&facts)?;
-        common.batch_in(place, &self.heading.name, kind, folder)
+    /// Builds the batch with its original hosts and settings, but without jobs.
+    fn base_batch(&self, common: &CommonOptions, kind: BatchKind) -> Result<Batch, CliError> {
+        let cluster_file = self.cluster_file.as_ref();
+        let cluster_file = cluster_file.map(|(path, origin)| (PathBuf::from(OsStr::from_bytes(path)), *origin));
+        let working_dir = self.working_dir().to_owned();
+        let selection_env = HostSelectionEnv {
+            current_dir: working_dir.clone(),
+            previous_cluster_file: Some(cluster_file),
+            ..HostSelectionEnv::from_process()?
+        };
+        let selection = common.place.to_request().resolve(&selection_env)?;
+        common.new_batch_with_hosts(selection, &self.header.name, kind, working_dir)
     }
 
-    fn batch(&self, directory: &Path) -> Result<Batch, Failure> {
-        match self.command()? {
-            Command::Run(args) => {
-                let run = KernelRun { slots: self.slots, ..args.kernel.known()?.clone() };
-                Ok(Batch { jobs: vec![run.into()], ..self.begun(&args.common, Kind::Kernel)? })
+    fn to_batch(&self, batch_dir: &Path) -> Result<Batch, CliError> {
+        match self.parse_command()? {
+            CliCommand::Run(args) => {
+                let run = KernelRun { slots: self.slots, ..args.kernel.kernel_run()?.clone() };
+                Ok(Batch { jobs: vec![run.into()], ..self.base_batch(&args.common, BatchKind::Kernel)? })
             }
-            Command::Map(args) => self.map(&args, directory),
-            Command::Batch(args) => self.file(&args),
-            _ => Err(none()),
+            CliCommand::Map(args) => self.build_map_batch(&args, batch_dir),
+            CliCommand::Batch(args) => self.load_batch_file(&args),
+            _ => Err(unsupported_command()),
         }
     }
 
-    fn file(&self, args: &BatchArgs) -> Result<Batch, Failure> {
-        let batch = self.begun(&args.common, Kind::Command)?;
-        let surroundings = Surroundings { recorded: self.file.clone(), ..Surroundings::of(&batch.cluster) };
-        batch::load(args, &self.folder().join(&args.file), batch, surroundings)
+    fn load_batch_file(&self, args: &BatchArgs) -> Result<Batch, CliError> {
+        let batch = self.base_batch(&args.common, BatchKind::Command)?;
+        let context =
+            BatchFileContext { legacy_file: self.batch_file.clone(), ..BatchFileContext::for_cluster(&batch.cluster) };
+        batch::load(args, &self.working_dir().join(&args.file), batch, context)
     }
 
-    fn map(&self, args: &MapArgs, directory: &Path) -> Result<Batch, Failure> {
-        let mut batch = map::with_options(args, self.begun(&args.common, Kind::Command)?);
+    fn build_map_batch(&self, args: &MapArgs, batch_dir: &Path) -> Result<Batch, CliError> {
+        let mut batch = map::apply_options(args, self.base_batch(&args.common, BatchKind::Command)?);
         let options = &args.values;
         let (command, after_command) =
-            sources::split(&args.words, options.arg_sep.as_deref().unwrap_or(OsStr::new(":::")), None);
-        let lists = self.lists(args, map::all_sources(args, after_command)?, directory)?;
-        let whole = options.replace.as_deref().map_or(&b"{}"[..], OsStrExt::as_bytes);
-        let language = Language { whole, names: &self.names, values: None, headers: &[], renamed: &[], plus: None };
-        let env = self.variables.iter().map(|(name, value)| map::checks::set(name, value)).collect();
-        let job = job::job(args, &batch, &command, &language, env, None)?;
-        map::set_jobs(args, &mut batch, Job { values: Values::Lists(lists), ..job })?;
+            sources::split_command(&args.words, options.arg_sep.as_deref().unwrap_or(OsStr::new(":::")), None);
+        let lists = self.value_lists(args, map::collect_sources(args, after_command)?, batch_dir)?;
+        let default_placeholder = options.replace.as_deref().map_or(&b"{}"[..], OsStrExt::as_bytes);
+        let parser = TemplateParser {
+            default_placeholder,
+            column_names: &self.column_names,
+            value_count: None,
+            headers: &[],
+            custom_placeholders: &[],
+            plus: None,
+        };
+        let env = self.env.iter().map(|(name, value)| map::checks::env_var(name, value)).collect();
+        let job = job::build(args, &batch, &command, &parser, env, None)?;
+        map::set_jobs(args, &mut batch, Job { values: JobValues::Lists(lists), ..job })?;
         Ok(batch)
     }
 
-    /// Returns the lists as titan 0.1.0 read them.
-    fn lists(&self, args: &MapArgs, mut sources: Vec<Source>, directory: &Path) -> Result<Lists, Failure> {
+    /// Builds the value lists, using the parsing rules that applied when the batch started.
+    fn value_lists(
+        &self,
+        args: &MapArgs,
+        mut sources: Vec<ListSource>,
+        batch_dir: &Path,
+    ) -> Result<ValueLists, CliError> {
         let options = &args.values;
-        let is_present = directory.join(MARK).exists();
-        let reading = match is_present {
-            true => lists::reading(options)?,
-            false => Reading {
-                end: lists::end(options, false)?,
+        let uses_current_rules = batch_dir.join(TABLES_MARKER_FILE).exists();
+        let read_options = match uses_current_rules {
+            true => lists::parse_read_options(options)?,
+            false => ValueReadOptions {
+                delimiter: lists::parse_delimiter(options, false)?,
                 skips_empty: options.no_run_if_empty,
                 columns: None,
                 has_header: options.header.is_some(),
-                at_once: options.max_args.map_or(1, |count| count.max(1) as usize),
+                rows_per_task: options.max_args.map_or(1, |count| count.max(1) as usize),
                 links_all: options.link,
-                filter: Filter::default(),
+                filter: RowFilter::default(),
             },
         };
-        let is_single = sources.len() == 1 && !options.shuf;
-        let once = lists::read_once(&sources);
+        let is_single_source = sources.len() == 1 && !options.shuf;
+        let read_once_path = lists::find_pipe(&sources);
         for source in &mut sources {
-            let SourceKind::File(path) = &source.kind else { continue };
+            let ListSourceKind::File(path) = &source.kind else { continue };
             let name = if path == "-" { "stdin".to_owned() } else { printable(&path.to_string_lossy()) };
-            let is_pipe = is_single && (once.is_some() || Intake::is_kept(directory));
+            let is_pipe = is_single_source && (read_once_path.is_some() || SavedPipe::exists(batch_dir));
             match &self.stdin {
-                Some(text) if once.as_ref() == Some(path) => {
-                    source.kind = SourceKind::Text { name, text: text.clone() }
+                Some(text) if read_once_path.as_ref() == Some(path) => {
+                    source.kind = ListSourceKind::Text { name, text: text.clone() }
                 }
-                None if is_pipe => source.kind = SourceKind::Pipe { name },
+                None if is_pipe => source.kind = ListSourceKind::Pipe { name },
                 _ => {}
             }
         }
-        let text = |separator: &OsStr| if separator == "\\t" { b"\t".to_vec() } else { separator.as_bytes().to_vec() };
-        let earlier = (!is_present).then(|| Rules { separator: options.colsep.as_deref().map(text) });
-        Ok(Lists {
+        let unescape_separator =
+            |separator: &OsStr| if separator == "\\t" { b"\t".to_vec() } else { separator.as_bytes().to_vec() };
+        let legacy_options = (!uses_current_rules)
+            .then(|| LegacyListOptions { separator: options.colsep.as_deref().map(unescape_separator) });
+        Ok(ValueLists {
             sources,
-            reading,
-            shuffle: options.shuf.then_some(self.seed),
-            earlier,
-            splitting: None,
+            read_options,
+            shuffle_seed: options.shuf.then_some(self.shuffle_seed),
+            legacy_options,
+            split_rules: None,
             packing: None,
-            names: Vec::new(),
+            column_names: Vec::new(),
         })
     }
 }
 
-fn none() -> Failure {
-    Failure::plain(exit::CANNOT_WRITE, "the batch was started by a command that this version of Titan does not support")
+fn unsupported_command() -> CliError {
+    CliError::new(exit::CANNOT_WRITE, "the batch was started by a command that this version of Titan does not support")
 }

@@ -1,13 +1,13 @@
-//! The command line: one file for each command, with its arguments beside its code.
+//! The top-level argument parser and command dispatch.
 //!
-//! # Layout
-//! Every module that is not listed here is the command of that name; `pause` also has `unpause`.
-//! - this file: the list of commands.
-//! - [`control`]: sends a change to a running batch, for several commands.
-//! - [`dry_run`]: shows tasks instead of running them, for several commands.
-//! - [`frontend`]: connects the batch lifecycle to the terminal, for several commands.
-//! - [`legacy_format`]: opens batches of Titan 0.1.0 by parsing their stored command lines.
-//! - [`short_help`]: the options that `-h` shows.
+//! Each command has a module of the same name, which holds its arguments and its implementation. The exception is
+//! `unpause`, which is in `pause`. The remaining modules support the commands:
+//!
+//! - [`control`]: the arguments shared by commands that modify a running batch.
+//! - [`dry_run`]: the `--dry-run` output shared by commands that start a batch.
+//! - [`frontend`]: connects the batch lifecycle to the terminal.
+//! - [`legacy_format`]: loads batches created by Titan 0.1.0.
+//! - [`short_help`]: selects the options that `-h` shows.
 //! - `reference` (tests only): generates `docs/reference/cli.md`.
 
 mod add;
@@ -43,12 +43,12 @@ mod short_help;
 mod status;
 
 use clap::{Parser, Subcommand};
-use titan_control::client::Placement;
+use titan_control::client::ReplicaPlacement;
 
-use crate::exit::{self, Failure};
+use crate::exit::{self, CliError};
 use crate::host_options::HostOptions;
-use crate::options::{CommonOptions, Managers, NoiseOptions};
-use crate::tell::{self, print};
+use crate::options::{CommonOptions, ManagerPlacement, ReportingOptions};
+use crate::stdio::{self, print};
 use crate::{background, srun_ranks};
 
 /// A distributed job scheduler for machines you can reach over SSH
@@ -56,14 +56,14 @@ use crate::{background, srun_ranks};
 #[command(name = "titan", version, max_term_width = 100, mut_subcommands = short_help::shorten)]
 pub(crate) struct Cli {
     #[command(subcommand)]
-    pub(crate) command: Option<Command>,
+    pub(crate) command: Option<CliCommand>,
     /// Fail instead of letting ssh ask for a password, a passphrase or a new host key
     #[arg(long, global = true, hide_short_help = true, help_heading = "SSH")]
     no_prompt: bool,
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum CliCommand {
     Run(run::RunArgs),
     Map(Box<map::args::MapArgs>),
     Batch(batch::BatchArgs),
@@ -79,10 +79,10 @@ pub(crate) enum Command {
     Add(add::AddArgs),
     /// Stop starting new tasks in a running batch; running tasks finish
     #[command(after_help = pause::PAUSE_EXAMPLES)]
-    Pause(control::Target),
+    Pause(control::TargetBatchArgs),
     /// Continue a paused batch
     #[command(after_help = "Examples:\n  titan unpause k3f9")]
-    Unpause(control::Target),
+    Unpause(control::TargetBatchArgs),
     Host(host::HostArgs),
     Explore(explore::ExploreArgs),
     Export(export::ExportArgs),
@@ -100,9 +100,11 @@ pub(crate) enum Command {
     Agent,
 }
 
-impl Command {
-    /// Returns the options about messages, and about where to run, if the command runs a batch that is to go on without this terminal.
-    fn detached(&self) -> Option<(&NoiseOptions, Option<&CommonOptions>)> {
+impl CliCommand {
+    /// Returns the output options and the common options of a command that runs a batch with `--detach`.
+    ///
+    /// Returns `None` for any other command. `titan resume` has no common options.
+    fn detach_options(&self) -> Option<(&ReportingOptions, Option<&CommonOptions>)> {
         let common = match self {
             Self::Run(run::RunArgs { common, dry_run: false, .. })
             | Self::Batch(batch::BatchArgs { common, dry_run: false, check: false, .. }) => common,
@@ -113,8 +115,8 @@ impl Command {
         common.detach.detach.then_some((&common.noise, Some(common)))
     }
 
-    /// Returns where the command runs a batch, if it runs one.
-    fn batch_hosts(&self) -> Option<&HostOptions> {
+    /// Returns the host options, or `None` if the command does not run a batch.
+    fn host_options(&self) -> Option<&HostOptions> {
         match self {
             Self::Run(run::RunArgs { common, .. }) | Self::Batch(batch::BatchArgs { common, .. }) => {
                 Some(&common.place)
@@ -128,60 +130,61 @@ impl Command {
 
 impl Cli {
     /// Runs the command, and returns its exit code.
-    pub(crate) fn run(self) -> Result<u8, Failure> {
-        if !background::is_here()
-            && self.command.as_ref().and_then(Command::batch_hosts).is_some_and(srun_ranks::is_redundant)
+    pub(crate) fn run(self) -> Result<u8, CliError> {
+        if !background::is_background_process()
+            && self.command.as_ref().and_then(CliCommand::host_options).is_some_and(srun_ranks::is_redundant_rank)
         {
             return Ok(exit::SUCCESS);
         }
         if !self.no_prompt {
             titan_launch::prompt::enable(crate::progress::prompts::on_prompt);
         }
-        let detached = self.command.as_ref().and_then(Command::detached).filter(|_| !background::is_here());
-        if let (Some(_), Some(Command::Batch(args))) = (&detached, &self.command)
+        let detach_options =
+            self.command.as_ref().and_then(CliCommand::detach_options).filter(|_| !background::is_background_process());
+        if let (Some(_), Some(CliCommand::Batch(args))) = (&detach_options, &self.command)
             && let Some(code) = batch::update_services(args)?
         {
             return Ok(code);
         }
-        if let (Some(_), Some(Command::Resume(args))) = (&detached, &self.command)
-            && matches!(&args.detach.managers, Some(Managers::Hosts(placement)) if *placement != Placement::Hosts(vec!["local".to_owned()]))
+        if let (Some(_), Some(CliCommand::Resume(args))) = (&detach_options, &self.command)
+            && matches!(&args.detach.managers, Some(ManagerPlacement::Hosts(placement)) if *placement != ReplicaPlacement::Hosts(vec!["local".to_owned()]))
         {
-            tell::to_stderr(
+            stdio::print_stderr(
                 "titan: ignoring --managers: a resumed batch runs locally; move it to its hosts with 'titan detach'",
             );
         }
-        if let Some((noise, common)) = detached
-            && !common.is_some_and(background::hands_over)
+        if let Some((output_options, common)) = detach_options
+            && !common.is_some_and(background::try_plan_handover)
         {
-            return background::start(noise.quiet);
+            return background::start(output_options.quiet);
         }
         match self.command {
-            Some(Command::Run(args)) => run::run(&args),
-            Some(Command::Map(args)) => map::run(&args),
-            Some(Command::Batch(args)) => batch::run(&args),
-            Some(Command::Resume(args)) => resume::run(&args),
-            Some(Command::Detach(args)) => detach::run(&args),
-            Some(Command::Attach(args)) => attach::run(&args),
-            Some(Command::Batches(args)) => batches::run(&args),
-            Some(Command::Status(args)) => status::run(&args),
-            Some(Command::Logs(args)) => logs::run(&args),
-            Some(Command::Fetch(args)) => fetch::run(&args),
-            Some(Command::Cancel(args)) => cancel::run(&args),
-            Some(Command::Retry(args)) => retry::run(&args),
-            Some(Command::Add(args)) => add::run(&args),
-            Some(Command::Pause(target)) => pause::pause(&target),
-            Some(Command::Unpause(target)) => pause::unpause(&target),
-            Some(Command::Host(args)) => host::run(&args),
-            Some(Command::Explore(args)) => explore::run(args),
-            Some(Command::Export(args)) => export::run(&args),
-            Some(Command::Report(args)) => report::run(&args),
-            Some(Command::Clean(args)) => clean::run(&args),
-            Some(Command::Hosts(args)) => hosts::run(&args),
-            Some(Command::Init(args)) => init::run(&args),
-            Some(Command::Bench(args)) => bench::run(&args),
-            Some(Command::Completions(args)) => completions::run(&args),
-            Some(Command::Man) => man::run(),
-            Some(Command::Agent) => unreachable!("main has looked for it before it parsed anything"),
+            Some(CliCommand::Run(args)) => run::run(&args),
+            Some(CliCommand::Map(args)) => map::run(&args),
+            Some(CliCommand::Batch(args)) => batch::run(&args),
+            Some(CliCommand::Resume(args)) => resume::run(&args),
+            Some(CliCommand::Detach(args)) => detach::run(&args),
+            Some(CliCommand::Attach(args)) => attach::run(&args),
+            Some(CliCommand::Batches(args)) => batches::run(&args),
+            Some(CliCommand::Status(args)) => status::run(&args),
+            Some(CliCommand::Logs(args)) => logs::run(&args),
+            Some(CliCommand::Fetch(args)) => fetch::run(&args),
+            Some(CliCommand::Cancel(args)) => cancel::run(&args),
+            Some(CliCommand::Retry(args)) => retry::run(&args),
+            Some(CliCommand::Add(args)) => add::run(&args),
+            Some(CliCommand::Pause(target)) => pause::pause(&target),
+            Some(CliCommand::Unpause(target)) => pause::unpause(&target),
+            Some(CliCommand::Host(args)) => host::run(&args),
+            Some(CliCommand::Explore(args)) => explore::run(args),
+            Some(CliCommand::Export(args)) => export::run(&args),
+            Some(CliCommand::Report(args)) => report::run(&args),
+            Some(CliCommand::Clean(args)) => clean::run(&args),
+            Some(CliCommand::Hosts(args)) => hosts::run(&args),
+            Some(CliCommand::Init(args)) => init::run(&args),
+            Some(CliCommand::Bench(args)) => bench::run(&args),
+            Some(CliCommand::Completions(args)) => completions::run(&args),
+            Some(CliCommand::Man) => man::run(),
+            Some(CliCommand::Agent) => unreachable!("`main` handles the agent command before parsing arguments"),
             None => print(OVERVIEW),
         }
     }
@@ -197,24 +200,26 @@ Titan is a distributed job scheduler for machines you can reach over SSH.
 Run 'titan --help' to list the commands, or 'titan COMMAND -h' for options.
 ";
 
-/// Prints the version, and what an agent must share with this build: the protocol and the hash of the kernels.
-pub(crate) fn version() -> Result<u8, Failure> {
-    let agent = &titan_agent::kernels_hash()[..12];
+/// Prints the version, along with the protocol version and kernel hash that an agent must match.
+pub(crate) fn print_version() -> Result<u8, CliError> {
+    let kernels_hash = &titan_agent::kernels_hash()[..12];
     let version = env!("CARGO_PKG_VERSION");
     let protocol = titan_proto::PROTOCOL_VERSION;
-    print(format!("titan {version} (protocol {protocol}, agent {agent})\n"))
+    print(format!("titan {version} (protocol {protocol}, agent {kernels_hash})\n"))
 }
 
-/// Checks whether only the version is asked for. Building clap's parser would take longer than printing it.
-pub(crate) fn is_version_asked_for() -> bool {
-    let words: Vec<_> = std::env::args_os().skip(1).collect();
-    words.len() == 1 && (words[0] == "--version" || words[0] == "-V")
+/// Returns `true` if the only argument is `--version` or `-V`.
+///
+/// This is a fast path: building the clap parser takes longer than printing the version.
+pub(crate) fn is_version_requested() -> bool {
+    let args: Vec<_> = std::env::args_os().skip(1).collect();
+    args.len() == 1 && (args[0] == "--version" || args[0] == "-V")
 }
 
-/// Prints clap's message, which is help that was asked for or a usage error, and returns a failure with clap's exit code.
-pub(crate) fn told_by_parser(error: &clap::Error) -> Failure {
+/// Prints clap's help text or usage error, and returns a silent failure with clap's exit code.
+pub(crate) fn print_clap_error(error: &clap::Error) -> CliError {
     match error.print() {
-        Err(problem) if !error.use_stderr() => tell::failure(&problem),
-        _ => Failure::silent(u8::try_from(error.exit_code()).unwrap_or(exit::USAGE)),
+        Err(write_error) if !error.use_stderr() => stdio::stdout_error(&write_error),
+        _ => CliError::silent(u8::try_from(error.exit_code()).unwrap_or(exit::USAGE)),
     }
 }

@@ -1,9 +1,9 @@
-//! `titan pause` and `titan unpause`: stop and continue the starting of tasks.
+//! `titan pause` and `titan unpause`: control whether a running batch starts new tasks.
 
-use titan_store::request::Action;
+use titan_store::request::ControlAction;
 
-use super::control::Target;
-use crate::exit::Failure;
+use super::control::TargetBatchArgs;
+use crate::exit::CliError;
 
 pub(super) const PAUSE_EXAMPLES: &str = "\
 Examples:
@@ -12,15 +12,15 @@ Examples:
 
 Services keep running. The batch stays paused if it is resumed or detached.";
 
-pub(super) fn pause(target: &Target) -> Result<u8, Failure> {
-    let batch = target.find()?;
-    batch.send("pause", Action::Pause)?;
+pub(super) fn pause(target: &TargetBatchArgs) -> Result<u8, CliError> {
+    let batch = target.find_batch()?;
+    batch.send("pause", ControlAction::Pause)?;
     let message = format!("paused; running tasks will finish; continue with: {}", batch.stored.command("unpause"));
-    target.confirm(&batch, "pause", &message)
+    target.print_confirmation(&batch, "pause", &message)
 }
 
-pub(super) fn unpause(target: &Target) -> Result<u8, Failure> {
-    let batch = target.find()?;
-    batch.send("unpause", Action::Unpause)?;
-    target.confirm(&batch, "unpause", "continuing")
+pub(super) fn unpause(target: &TargetBatchArgs) -> Result<u8, CliError> {
+    let batch = target.find_batch()?;
+    batch.send("unpause", ControlAction::Unpause)?;
+    target.print_confirmation(&batch, "unpause", "continuing")
 }

@@ -20,36 +20,36 @@ commands accept are listed once, under [Shared options](#shared-options).";
 
 /// One row of a table of arguments or options.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Row {
+struct OptionRow {
     heading: String,
     name: String,
     markdown: String,
 }
 
-/// A visible command or kernel.
-struct Section {
+/// The section of the page that documents one command or kernel.
+struct CommandSection {
     command: Command,
-    /// The words that invoke it, such as `titan run zoom`.
+    /// The full command name, such as `titan run zoom`.
     path: String,
     /// The command whose options a kernel inherits.
     parent: Option<String>,
-    rows: Vec<Row>,
+    rows: Vec<OptionRow>,
 }
 
-fn page() -> String {
-    let mut titan = Cli::command();
-    titan.build();
+fn render_page() -> String {
+    let mut root = Cli::command();
+    root.build();
     let mut sections = Vec::new();
-    for command in visible_subcommands(&titan) {
-        sections.push(Section::new(command, None));
-        sections.extend(visible_subcommands(command).map(|kernel| Section::new(kernel, Some(command))));
+    for command in visible_subcommands(&root) {
+        sections.push(CommandSection::new(command, None));
+        sections.extend(visible_subcommands(command).map(|kernel| CommandSection::new(kernel, Some(command))));
     }
     let shared = shared_rows(&sections);
     let index = sections.iter().map(|section| format!("| {} | {} |", link(&section.path), section.about()));
     let mut blocks = vec![INTRODUCTION.to_owned(), table("Command", index)];
-    blocks.extend(sections.iter().flat_map(|section| section.blocks(&shared)));
+    blocks.extend(sections.iter().flat_map(|section| section.render_blocks(&shared)));
     blocks.push("## Shared options".to_owned());
-    for (heading, rows) in by_heading(shared.iter().copied()) {
+    for (heading, rows) in group_by_heading(shared.iter().copied()) {
         blocks.extend([format!("### {heading}"), table("Option", rows.iter().map(|row| row.markdown.clone()))]);
     }
     blocks.join("\n\n") + "\n"
@@ -60,12 +60,12 @@ fn visible_subcommands(command: &Command) -> impl Iterator<Item = &Command> {
 }
 
 /// Returns the options under a named heading that are identical in two or more commands.
-fn shared_rows(sections: &[Section]) -> Vec<&Row> {
+fn shared_rows(sections: &[CommandSection]) -> Vec<&OptionRow> {
     let mut shared = Vec::new();
     for row in sections.iter().filter(|section| section.parent.is_none()).flat_map(|section| &section.rows) {
         let is_grouped = !["Arguments", "Options"].contains(&row.heading.as_str());
-        let commands = sections.iter().filter(|section| section.rows.contains(row)).count();
-        if is_grouped && commands > 1 && !shared.contains(&row) {
+        let command_count = sections.iter().filter(|section| section.rows.contains(row)).count();
+        if is_grouped && command_count > 1 && !shared.contains(&row) {
             shared.push(row);
         }
     }
@@ -73,8 +73,8 @@ fn shared_rows(sections: &[Section]) -> Vec<&Row> {
 }
 
 /// Groups rows by heading, in order of first appearance.
-fn by_heading<'r>(rows: impl Iterator<Item = &'r Row>) -> Vec<(&'r str, Vec<&'r Row>)> {
-    let mut groups: Vec<(&str, Vec<&Row>)> = Vec::new();
+fn group_by_heading<'r>(rows: impl Iterator<Item = &'r OptionRow>) -> Vec<(&'r str, Vec<&'r OptionRow>)> {
+    let mut groups: Vec<(&str, Vec<&OptionRow>)> = Vec::new();
     for row in rows {
         match groups.iter_mut().find(|(heading, _)| *heading == row.heading) {
             Some((_, rows)) => rows.push(row),
@@ -84,14 +84,14 @@ fn by_heading<'r>(rows: impl Iterator<Item = &'r Row>) -> Vec<(&'r str, Vec<&'r 
     groups
 }
 
-impl Section {
+impl CommandSection {
     fn new(command: &Command, parent: Option<&Command>) -> Self {
         let parent = parent.map(|parent| format!("titan {}", parent.get_name()));
         let path = format!("{} {}", parent.as_deref().unwrap_or("titan"), command.get_name());
         let is_inherited = |arg: &Arg| parent.is_some() && arg.is_global_set();
         let args = command.get_arguments();
         let args = args.filter(|arg| !arg.is_hide_set() && arg.get_id() != "help" && !is_inherited(arg));
-        let rows = args.map(Row::new).collect();
+        let rows = args.map(OptionRow::new).collect();
         Self { command: command.clone(), path, parent, rows }
     }
 
@@ -99,29 +99,29 @@ impl Section {
         escape(&self.command.get_about().map(ToString::to_string).unwrap_or_default())
     }
 
-    fn blocks(&self, shared: &[&Row]) -> Vec<String> {
+    fn render_blocks(&self, shared: &[&OptionRow]) -> Vec<String> {
         let level = if self.parent.is_some() { "###" } else { "##" };
         let about = self.command.get_long_about().map_or_else(|| self.about(), |about| escape(&about.to_string()));
         let usage = self.command.clone().render_usage().to_string();
         let mut blocks = vec![format!("{level} {}", self.path), about, code_block(&usage)];
-        for (heading, rows) in by_heading(self.rows.iter().filter(|row| !shared.contains(row))) {
+        for (heading, rows) in group_by_heading(self.rows.iter().filter(|row| !shared.contains(row))) {
             blocks.push(table(heading, rows.iter().map(|row| row.markdown.clone())));
         }
-        let groups = by_heading(self.rows.iter().filter(|row| shared.contains(row)));
+        let groups = group_by_heading(self.rows.iter().filter(|row| shared.contains(row)));
         let links: Vec<String> = groups.iter().map(|(heading, rows)| group_link(heading, rows, shared)).collect();
         if !links.is_empty() {
             blocks.push(format!("Shared options: {}.", links.join(", ")));
         }
         blocks.extend(self.parent.iter().map(|parent| format!("Also accepts all options of {}.", link(parent))));
         if let Some(text) = self.command.get_after_long_help().or(self.command.get_after_help()) {
-            blocks.extend(examples(&text.to_string()));
+            blocks.extend(render_after_help(&text.to_string()));
         }
         blocks
     }
 }
 
 /// Links to a group of shared options, and names the options if the command accepts only part of the group.
-fn group_link(heading: &str, rows: &[&Row], shared: &[&Row]) -> String {
+fn group_link(heading: &str, rows: &[&OptionRow], shared: &[&OptionRow]) -> String {
     if rows.len() == shared.iter().filter(|row| row.heading == heading).count() {
         return link(heading);
     }
@@ -129,7 +129,7 @@ fn group_link(heading: &str, rows: &[&Row], shared: &[&Row]) -> String {
     format!("{} ({})", link(heading), names.join(", "))
 }
 
-impl Row {
+impl OptionRow {
     fn new(arg: &Arg) -> Self {
         let heading = arg.get_help_heading().unwrap_or(if arg.is_positional() { "Arguments" } else { "Options" });
         let name = arg.get_long().map_or_else(|| arg.to_string(), |long| format!("--{long}"));
@@ -144,40 +144,47 @@ impl Row {
 fn description(arg: &Arg) -> String {
     let help = arg.get_long_help().or(arg.get_help()).map(ToString::to_string).unwrap_or_default();
     let mut text = help.split_whitespace().collect::<Vec<_>>().join(" ");
-    let mut add = |label: &str, items: Vec<String>| {
+    let mut append_list = |label: &str, items: Vec<String>| {
         if !items.is_empty() {
             text += &format!(" [{label}: {}]", items.join(", "));
         }
     };
     let takes_values = arg.get_num_args().is_some_and(|range| range.takes_values());
     if takes_values && !arg.is_hide_default_value_set() {
-        add("default", arg.get_default_values().iter().map(|value| value.to_string_lossy().into_owned()).collect());
+        append_list(
+            "default",
+            arg.get_default_values().iter().map(|value| value.to_string_lossy().into_owned()).collect(),
+        );
     }
     if takes_values && !arg.is_hide_possible_values_set() {
-        let shown = |value: &PossibleValue| match value.get_help() {
+        let format_value = |value: &PossibleValue| match value.get_help() {
             Some(help) => format!("`{}` ({help})", value.get_name()),
             None => format!("`{}`", value.get_name()),
         };
-        add(
+        append_list(
             "possible values",
-            arg.get_possible_values().iter().filter(|value| !value.is_hide_set()).map(shown).collect(),
+            arg.get_possible_values().iter().filter(|value| !value.is_hide_set()).map(format_value).collect(),
         );
     }
-    add("alias", arg.get_visible_aliases().unwrap_or_default().iter().map(|alias| format!("`--{alias}`")).collect());
+    append_list(
+        "alias",
+        arg.get_visible_aliases().unwrap_or_default().iter().map(|alias| format!("`--{alias}`")).collect(),
+    );
     text
 }
 
-/// Converts the text after the options: indented lines become code blocks, and the rest becomes paragraphs.
-fn examples(text: &str) -> Vec<String> {
-    let mut runs: Vec<(bool, String)> = Vec::new();
+/// Converts a command's `after_help` text to Markdown. Indented lines become code blocks, and the rest becomes
+/// paragraphs.
+fn render_after_help(text: &str) -> Vec<String> {
+    let mut blocks: Vec<(bool, String)> = Vec::new();
     for line in text.lines() {
         let (is_code, line) = line.strip_prefix("  ").map_or((false, line), |code| (true, code));
-        match runs.last_mut() {
-            Some((was_code, run)) if *was_code == is_code || line.is_empty() => *run += &format!("\n{line}"),
-            _ => runs.push((is_code, line.to_owned())),
+        match blocks.last_mut() {
+            Some((was_code, block)) if *was_code == is_code || line.is_empty() => *block += &format!("\n{line}"),
+            _ => blocks.push((is_code, line.to_owned())),
         }
     }
-    runs.iter().map(|(is_code, run)| if *is_code { code_block(run) } else { escape(run.trim()) }).collect()
+    blocks.iter().map(|(is_code, block)| if *is_code { code_block(block) } else { escape(block.trim()) }).collect()
 }
 
 fn code_block(text: &str) -> String {
@@ -207,10 +214,10 @@ fn escape(text: &str) -> String {
 }
 
 #[test]
-fn the_committed_page_matches_the_help() {
+fn committed_page_matches_help() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/cli.md");
-    let page = page();
-    // An insta snapshot would need a header, so the page only follows insta's switch.
+    let page = render_page();
+    // This is not an insta snapshot, because a snapshot file needs a header. The test still honors `INSTA_UPDATE`.
     if matches!(std::env::var("INSTA_UPDATE").as_deref(), Ok("always" | "1" | "force")) {
         fs::write(&path, &page).unwrap();
     }
@@ -223,8 +230,8 @@ fn the_committed_page_matches_the_help() {
 }
 
 #[test]
-fn shared_options_are_listed_once_and_hidden_ones_not_at_all() {
-    let page = page();
+fn page_lists_shared_options_once_and_omits_hidden_ones() {
+    let page = render_page();
     assert_eq!(page.matches("| `--heartbeat <TIME>` |").count(), 1);
     assert!(page.contains("[Scheduling](#scheduling)") && page.contains("\n### Scheduling\n"));
     assert!(page.contains("\n### titan run mandelbrot\n"));
@@ -232,6 +239,6 @@ fn shared_options_are_listed_once_and_hidden_ones_not_at_all() {
 }
 
 #[test]
-fn markdown_is_escaped_outside_code_spans_and_pipes_everywhere() {
+fn escape_handles_only_pipes_inside_code_spans() {
     assert_eq!(escape(r"a|b <c> *.log \n `<N|M> *`"), r"a\|b \<c> \*.log \\n `<N\|M> *`");
 }

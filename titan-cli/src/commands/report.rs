@@ -1,4 +1,4 @@
-//! `titan report`: makes a page that tells how a batch went.
+//! `titan report`: generates an HTML report for a batch.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -6,9 +6,9 @@ use std::time::Duration;
 use clap::Args;
 
 use super::frontend;
-use crate::exit::{self, Failure};
+use crate::exit::{self, CliError};
 use crate::options::StateArgs;
-use crate::tell;
+use crate::stdio;
 
 /// Generate an HTML report for a batch
 #[derive(Debug, Args)]
@@ -30,16 +30,16 @@ Examples:
   titan report k3f9 -o night.html   Write a report for batch k3f9, even while it is running
   titan report k3f9 -o - | ssh web 'cat > report.html'";
 
-pub(super) fn run(args: &ReportArgs) -> Result<u8, Failure> {
-    let handle = frontend::find(&args.state, args.batch.as_deref())?;
-    let page = handle.report()?;
+pub(super) fn run(args: &ReportArgs) -> Result<u8, CliError> {
+    let handle = frontend::find_batch(&args.state, args.batch.as_deref())?;
+    let html = handle.html_report()?;
     let batch = handle.stored;
     if args.output.as_ref().is_some_and(|output| output.as_os_str() == "-") {
-        return tell::print(page);
+        return stdio::print(html);
     }
-    let file = args.output.clone().unwrap_or_else(|| PathBuf::from(format!("titan-{}.html", batch.id)));
-    // Whoever has typed this can end it.
-    titan_report::write(&batch, &page, &file, Duration::MAX)?;
-    tell::to_stderr(&format!("titan: {}", file.display()));
+    let path = args.output.clone().unwrap_or_else(|| PathBuf::from(format!("titan-{}.html", batch.id)));
+    // No write timeout is needed, because the user can interrupt the command.
+    titan_report::write_html(&batch, &html, &path, Duration::MAX)?;
+    stdio::print_stderr(&format!("titan: {}", path.display()));
     Ok(exit::SUCCESS)
 }

@@ -1,4 +1,4 @@
-//! `titan resume`: continues a batch where it was when its last titan process ended.
+//! `titan resume`: resumes an interrupted batch from its journal, optionally retrying failed tasks.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -8,18 +8,18 @@ use clap::{Args, ValueEnum};
 use titan_config::Error;
 use titan_config::text::printable;
 use titan_config::units::parse_duration;
-use titan_lifecycle::{BatchHandle, InputVersion, ResumeOptions, Resumption, default_to_resume};
-use titan_spec::batch::printing::Verbosity;
-use titan_spec::batch::{Batch, Kind, ProgressMode};
-use titan_store::ended::EndMark;
-use titan_store::owner::Owner;
-use titan_store::{Store, Stored};
+use titan_lifecycle::{BatchHandle, InputVersion, ResumeOptions, ResumeOutcome, default_batch_to_resume};
+use titan_spec::batch::output::Verbosity;
+use titan_spec::batch::{Batch, BatchKind, ProgressMode};
+use titan_store::end_marker::EndMarker;
+use titan_store::owner::BatchOwner;
+use titan_store::{BatchStore, StoredBatch};
 
 use super::frontend;
-use crate::exit::{self, Failure};
+use crate::exit::{self, CliError};
 use crate::host_options::HostOptions;
-use crate::options::{DetachOption, NoiseOptions, StateArgs};
-use crate::tell::to_stderr;
+use crate::options::{DetachOption, ReportingOptions, StateArgs};
+use crate::stdio::print_stderr;
 
 /// Resume an interrupted batch or retry its failed tasks; completed tasks are not rerun
 #[derive(Debug, Args)]
@@ -33,7 +33,7 @@ pub(crate) struct ResumeArgs {
     retry_failed: bool,
     /// Version of the --sync and --base files to use if they have changed [default: old, or new with --retry-failed]
     #[arg(long, value_name = "VERSION")]
-    inputs: Option<Version>,
+    inputs: Option<InputVersionArg>,
     /// Read the remaining values from FILE (- for stdin), if the batch was interrupted while reading a pipe
     #[arg(short = 'a', long = "arg-file", value_name = "FILE")]
     more: Option<PathBuf>,
@@ -43,7 +43,7 @@ pub(crate) struct ResumeArgs {
     #[command(flatten)]
     pub(super) place: HostOptions,
     #[command(flatten)]
-    pub(super) noise: NoiseOptions,
+    pub(super) noise: ReportingOptions,
     #[command(flatten)]
     pub(super) detach: DetachOption,
     #[command(flatten)]
@@ -51,7 +51,7 @@ pub(crate) struct ResumeArgs {
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum Version {
+enum InputVersionArg {
     /// The files as they were when the batch started
     Old,
     /// The files as they are now
@@ -74,85 +74,95 @@ titan resume runs nothing, prints any remaining output and exits with the batch'
 
 Exit codes are the same as for the command that started the batch.";
 
-pub(super) fn run(args: &ResumeArgs) -> Result<u8, Failure> {
-    let store = Store::existing(args.state.batch_dir.as_deref())?;
-    let batch = frontend::handle(match &args.batch {
-        Some(name) => store.named(name)?,
-        None => match default_to_resume(&store, args.retry_failed) {
+pub(super) fn run(args: &ResumeArgs) -> Result<u8, CliError> {
+    let store = BatchStore::locate_existing(args.state.batch_dir.as_deref())?;
+    let batch = frontend::batch_handle(match &args.batch {
+        Some(name) => store.resolve(name)?,
+        None => match default_batch_to_resume(&store, args.retry_failed) {
             Some(batch) => batch,
-            None => return nothing_to_resume(&store),
+            None => return report_nothing_to_resume(&store),
         },
     });
     let options = ResumeOptions {
         retry_failed: args.retry_failed,
         inputs: args.inputs.map(|version| match version {
-            Version::Old => InputVersion::Old,
-            Version::New => InputVersion::New,
+            InputVersionArg::Old => InputVersion::Old,
+            InputVersionArg::New => InputVersion::New,
         }),
-        hosts: args.place.request().selects_hosts().then(|| args.place.select()).transpose()?,
+        hosts: args.place.to_request().specifies_hosts().then(|| args.place.select()).transpose()?,
         more_values: args.more.as_deref().map(open_values).transpose()?,
         jobs: args.place.jobs,
     };
-    match batch.resume(options, &|resumed| adjust(resumed, &batch.stored, args))? {
-        Resumption::Finished(end) => Ok(report_end(&batch, &end)),
-        Resumption::Open(open) => Ok(crate::batch::run(*open, &args.state)?),
+    match batch.resume(options, &|resumed_batch| apply_overrides(resumed_batch, &batch.stored, args))? {
+        ResumeOutcome::Finished(end_marker) => Ok(report_outcome(&batch, &end_marker)),
+        ResumeOutcome::Open(open_batch) => Ok(crate::batch::run(*open_batch, &args.state)?),
     }
 }
 
-/// Applies the options that `titan resume` may change.
-fn adjust(batch: &mut Batch, stored: &Stored, args: &ResumeArgs) -> Result<(), Error> {
-    let noise = &args.noise;
-    // The user may have meant another batch.
-    if args.batch.is_none() && !noise.quiet && std::env::current_dir().is_ok_and(|current| current != batch.folder) {
-        let shown = printable(stored.heading.as_ref().map_or("", |heading| &heading.shown));
-        let directory = printable(&batch.folder.to_string_lossy());
-        to_stderr(&format!("titan: batch {} will resume in its original directory, {directory}: {shown}", stored.id));
+/// Overrides the batch's stored settings with the options passed to `titan resume`.
+fn apply_overrides(batch: &mut Batch, stored: &StoredBatch, args: &ResumeArgs) -> Result<(), Error> {
+    let overrides = &args.noise;
+    // If the batch was chosen by default and belongs to another directory, the user may have meant a different batch.
+    if args.batch.is_none()
+        && !overrides.quiet
+        && std::env::current_dir().is_ok_and(|current_dir| current_dir != batch.working_dir)
+    {
+        let command_line = printable(stored.header.as_ref().map_or("", |header| &header.command_line));
+        let directory = printable(&batch.working_dir.to_string_lossy());
+        print_stderr(&format!(
+            "titan: batch {} will resume in its original directory, {directory}: {command_line}",
+            stored.id
+        ));
     }
-    batch.rules.wait_for_hosts = args.wait_for_hosts.or(batch.rules.wait_for_hosts);
-    let printing = &mut batch.printing;
-    if noise.progress != ProgressMode::Auto {
-        printing.progress = noise.progress;
+    batch.settings.wait_for_hosts = args.wait_for_hosts.or(batch.settings.wait_for_hosts);
+    let output = &mut batch.output;
+    if overrides.progress != ProgressMode::Auto {
+        output.progress = overrides.progress;
     }
-    printing.json |= noise.json;
-    // With JSON, stdout has nothing else.
-    if noise.json && matches!(batch.kind, Kind::File(_)) {
-        printing.tasks.mute();
+    output.json |= overrides.json;
+    // With `--json`, stdout must contain only JSON.
+    if overrides.json && matches!(batch.kind, BatchKind::File(_)) {
+        output.mode.mute();
     }
-    // The batch may have been started in another directory.
-    let absolute = |file: &Option<PathBuf>| file.as_ref().and_then(|file| std::path::absolute(file).ok());
-    printing.report = absolute(&noise.report).or(printing.report.take());
-    printing.metrics = absolute(&noise.metrics).or(printing.metrics.take());
-    printing.on_finish = noise.on_finish.clone().or(printing.on_finish.take());
-    if noise.quiet || noise.verbose > 0 {
-        printing.verbosity = Verbosity::new(noise.quiet, noise.verbose);
+    // Resolve paths against the current directory, because the batch may run in a different one.
+    let absolute_path = |file: &Option<PathBuf>| file.as_ref().and_then(|file| std::path::absolute(file).ok());
+    output.report_path = absolute_path(&overrides.report).or(output.report_path.take());
+    output.metrics_path = absolute_path(&overrides.metrics).or(output.metrics_path.take());
+    output.on_finish = overrides.on_finish.clone().or(output.on_finish.take());
+    if overrides.quiet || overrides.verbose > 0 {
+        output.verbosity = Verbosity::new(overrides.quiet, overrides.verbose);
     }
     Ok(super::run::check_stdout(batch)?)
 }
 
-fn nothing_to_resume(store: &Store) -> Result<u8, Failure> {
-    let all = store.list();
-    if let Some((holder, batch)) = all.iter().find_map(|it| Some((Owner::of(&it.path).process()?.clone(), it))) {
-        let problem = format!("no batch to resume: batch {} is already being run by {holder}", batch.id);
-        return Err(Failure::hinted(
+fn report_nothing_to_resume(store: &BatchStore) -> Result<u8, CliError> {
+    let batches = store.list();
+    if let Some((holder, batch)) =
+        batches.iter().find_map(|batch| Some((BatchOwner::detect(&batch.path).process()?.clone(), batch)))
+    {
+        let message = format!("no batch to resume: batch {} is already being run by {holder}", batch.id);
+        return Err(CliError::with_hint(
             exit::USAGE,
-            problem,
+            message,
             format!("follow its progress: titan status -f {}", batch.id),
         ));
     }
-    let Some(newest) = all.into_iter().next() else {
-        to_stderr("titan: no batch to resume");
+    let Some(newest) = batches.into_iter().next() else {
+        print_stderr("titan: no batch to resume");
         return Ok(exit::SUCCESS);
     };
-    Ok(EndMark::read(&newest.path).map_or(exit::SUCCESS, |end| report_end(&frontend::handle(newest), &end)))
+    Ok(EndMarker::read(&newest.path)
+        .map_or(exit::SUCCESS, |end_marker| report_outcome(&frontend::batch_handle(newest), &end_marker)))
 }
 
-fn report_end(batch: &BatchHandle, end: &EndMark) -> u8 {
-    to_stderr(&format!("titan: {}", batch.describe_end(end)));
-    end.exit_code
+/// Prints the outcome of a finished batch, and returns its exit code.
+fn report_outcome(batch: &BatchHandle, end_marker: &EndMarker) -> u8 {
+    print_stderr(&format!("titan: {}", batch.describe_outcome(end_marker)));
+    end_marker.exit_code
 }
 
-/// Opens the file with the values that an interrupted pipe didn't deliver.
-fn open_values(path: &Path) -> Result<File, Failure> {
-    let file = crate::tell::open_values(path);
-    file.map_err(|error| Failure::plain(exit::USAGE, format!("cannot read values from {}: {error}", path.display())))
+/// Opens the file that supplies the remaining values of an interrupted pipe.
+fn open_values(path: &Path) -> Result<File, CliError> {
+    let file = crate::stdio::open_values(path);
+    file.map_err(|error| CliError::new(exit::USAGE, format!("cannot read values from {}: {error}", path.display())))
 }

@@ -1,19 +1,19 @@
-//! `titan retry`: runs failed tasks again while the rest of their batch runs.
+//! `titan retry`: retries failed tasks while the batch is still running.
 
 use clap::Args;
-use titan_config::text::path_list;
-use titan_store::request::Action;
+use titan_config::text::format_path_list;
+use titan_store::request::ControlAction;
 
-use super::control::Target;
-use crate::exit::Failure;
-use crate::tell;
+use super::control::TargetBatchArgs;
+use crate::exit::CliError;
+use crate::stdio;
 
 /// Retry failed tasks while the rest of the batch is running
 #[derive(Debug, Args)]
 #[command(after_help = RETRY_EXAMPLES)]
 pub(crate) struct RetryArgs {
     #[command(flatten)]
-    target: Target,
+    target: TargetBatchArgs,
     /// Tasks to retry, such as 17 or JOB:17 [default: all failed tasks]
     #[arg(value_name = "TASK")]
     tasks: Vec<String>,
@@ -27,18 +27,18 @@ Examples:
 Tasks that were cancelled because of these failures run too.
 If the batch is not running, use 'titan resume --retry-failed'.";
 
-pub(super) fn run(args: &RetryArgs) -> Result<u8, Failure> {
-    let batch = args.target.find()?;
-    // The retry may finish the batch, which deletes its snapshot.
-    let changed = batch.changed_inputs().unwrap_or_default();
-    batch.send("retry tasks of", Action::Retry(args.tasks.clone()))?;
-    let code = args.target.confirm(&batch, "retry", "retrying failed tasks")?;
-    if !changed.is_empty() {
-        tell::to_stderr(&format!(
+pub(super) fn run(args: &RetryArgs) -> Result<u8, CliError> {
+    let batch = args.target.find_batch()?;
+    // Compare the inputs first, because the retry may finish the batch, which deletes the input snapshot.
+    let changed_inputs = batch.changed_inputs().unwrap_or_default();
+    batch.send("retry tasks of", ControlAction::Retry(args.tasks.clone()))?;
+    let code = args.target.print_confirmation(&batch, "retry", "retrying failed tasks")?;
+    if !changed_inputs.is_empty() {
+        stdio::print_stderr(&format!(
             "titan: changed since the batch started: {}; the retried tasks get the old version\n  \
              hint: if they fail again, wait for the batch to finish and run: {}",
-            path_list(&changed),
-            batch.stored.way_on(" --retry-failed"),
+            format_path_list(&changed_inputs),
+            batch.stored.resume_command(" --retry-failed"),
         ));
     }
     Ok(code)

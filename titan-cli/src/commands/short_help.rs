@@ -2,11 +2,11 @@
 
 use clap::Command;
 
-/// Long names of the shared options that `-h` shows in every command listed in [`SHORTENED`].
-const SHARED: &[&str] = &["cluster", "hosts", "local", "slurm", "jobs", "retries", "dry-run", "detach"];
+/// Long names of the shared options that `-h` shows in every command listed in [`SHORTENED_COMMANDS`].
+const SHARED_OPTIONS: &[&str] = &["cluster", "hosts", "local", "slurm", "jobs", "retries", "dry-run", "detach"];
 
-/// Commands with a shortened `-h`, and the options that each shows in addition to [`SHARED`].
-const SHORTENED: [(&str, &[&str]); 4] = [
+/// Commands with a shortened `-h`, and the options that each shows in addition to [`SHARED_OPTIONS`].
+const SHORTENED_COMMANDS: [(&str, &[&str]); 4] = [
     (
         "map",
         &[
@@ -29,26 +29,31 @@ const SHORTENED: [(&str, &[&str]); 4] = [
     ("resume", &["retry-failed", "inputs", "arg-file", "json", "quiet", "verbose"]),
 ];
 
-/// Hides all other options of a command from `-h`. Kernels inherit the shared options of `run`, and show all of their own.
+/// Hides a command's unlisted options from `-h`. Kernel subcommands inherit the visible options of `run`, and show all
+/// of their own options.
 pub(super) fn shorten(command: Command) -> Command {
-    let Some((name, own)) = SHORTENED.into_iter().find(|(name, _)| *name == command.get_name()) else {
+    let Some((name, extra_options)) = SHORTENED_COMMANDS.into_iter().find(|(name, _)| *name == command.get_name())
+    else {
         return command;
     };
     let command = command.mut_args(|arg| {
-        let is_hidden = arg.get_long().is_some_and(|long| !SHARED.contains(&long) && !own.contains(&long));
+        let is_hidden =
+            arg.get_long().is_some_and(|long| !SHARED_OPTIONS.contains(&long) && !extra_options.contains(&long));
         arg.hide_short_help(is_hidden)
     });
-    point_to_long_help(command, name).mut_subcommands(|kernel| {
-        let path = format!("{name} {}", kernel.get_name());
-        point_to_long_help(kernel, &path)
+    add_long_help_footer(command, name).mut_subcommands(|kernel| {
+        let command_path = format!("{name} {}", kernel.get_name());
+        add_long_help_footer(kernel, &command_path)
     })
 }
 
-/// Ends `-h`, but not `--help`, with a line that says where the other options are.
-fn point_to_long_help(command: Command, path: &str) -> Command {
+/// Appends a footer that refers to `--help`. The footer appears only in the output of `-h`.
+fn add_long_help_footer(command: Command, command_path: &str) -> Command {
     let short = command.get_after_help().cloned().unwrap_or_default();
     let long = command.get_after_long_help().unwrap_or(&short).clone();
-    command.after_help(format!("{short}\n\nRun 'titan {path} --help' to see all options.")).after_long_help(long)
+    command
+        .after_help(format!("{short}\n\nRun 'titan {command_path} --help' to see all options."))
+        .after_long_help(long)
 }
 
 #[cfg(test)]
@@ -62,33 +67,36 @@ mod tests {
         Cli::command().find_subcommand(name).unwrap().clone()
     }
 
-    fn shown(name: &str) -> Vec<String> {
+    fn short_help_options(name: &str) -> Vec<String> {
         let command = command(name);
-        let shown = command.get_arguments().filter(|arg| !arg.is_hide_set() && !arg.is_hide_short_help_set());
-        shown.filter_map(|arg| arg.get_long().map(str::to_owned)).collect()
+        let visible_args = command.get_arguments().filter(|arg| !arg.is_hide_set() && !arg.is_hide_short_help_set());
+        visible_args.filter_map(|arg| arg.get_long().map(str::to_owned)).collect()
     }
 
     #[test]
-    fn map_shows_twenty_options() {
-        assert_eq!(shown("map").len(), 20, "{:?}", shown("map"));
+    fn map_short_help_shows_twenty_options() {
+        assert_eq!(short_help_options("map").len(), 20, "{:?}", short_help_options("map"));
     }
 
     #[test]
     fn every_listed_option_exists() {
-        for (name, own) in SHORTENED {
-            let shown = shown(name);
-            assert!(own.iter().all(|option| shown.iter().any(|long| long == option)), "{name}: {shown:?}");
+        for (name, extra_options) in SHORTENED_COMMANDS {
+            let visible_options = short_help_options(name);
+            assert!(
+                extra_options.iter().all(|option| visible_options.iter().any(|long| long == option)),
+                "{name}: {visible_options:?}"
+            );
         }
     }
 
     #[test]
-    fn short_help_points_to_long_help_which_has_the_hidden_options() {
-        for (name, _) in SHORTENED {
+    fn short_help_refers_to_long_help_for_hidden_options() {
+        for (name, _) in SHORTENED_COMMANDS {
             let short = command(name).render_help().to_string();
             let long = command(name).render_long_help().to_string();
-            let pointer = format!("Run 'titan {name} --help' to see all options.");
-            assert!(short.trim_end().ends_with(&pointer) && !short.contains("--wait-for-hosts <"), "{short}");
-            assert!(!long.contains(&pointer) && long.contains("--wait-for-hosts <"), "{long}");
+            let footer = format!("Run 'titan {name} --help' to see all options.");
+            assert!(short.trim_end().ends_with(&footer) && !short.contains("--wait-for-hosts <"), "{short}");
+            assert!(!long.contains(&footer) && long.contains("--wait-for-hosts <"), "{long}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `titan status`: shows how far a batch is, whether it runs or has ended.
+//! `titan status`: shows the progress of a running or finished batch.
 
 use std::fmt::Write as _;
 use std::io::{self, IsTerminal};
@@ -7,23 +7,23 @@ use std::time::{Duration, UNIX_EPOCH};
 use clap::Args;
 use rustix::termios::tcgetwinsize;
 use serde_json::{Value, json};
-use titan_config::text::{columns, counted, printable};
+use titan_config::text::{display_width, pluralize, printable};
 use titan_config::units::human_duration;
-use titan_control::client::Client;
-use titan_engine::json::line;
-use titan_engine::tally::display_word;
-use titan_store::detached::Detached;
-use titan_store::ended::BatchState;
-use titan_store::live::{LiveFailure, LiveReplica, LiveTask, LiveWorker};
-use titan_store::view::View;
-use titan_store::{Stored, now_ms};
+use titan_control::client::BatchClient;
+use titan_engine::json::format_line;
+use titan_engine::tally::display_state_name;
+use titan_store::detached::DetachRecord;
+use titan_store::end_marker::BatchLifecycle;
+use titan_store::progress::{FailureSummary, ServiceReplicaProgress, TaskProgress, WorkerProgress};
+use titan_store::view::BatchView;
+use titan_store::{StoredBatch, now_ms};
 use tokio::task::JoinSet;
 
 use super::frontend;
-use crate::exit::{self, Failure};
+use crate::exit::{self, CliError};
 use crate::options::StateArgs;
-use crate::signals::Signals;
-use crate::tell::{print, to_stderr};
+use crate::signals::SignalListener;
+use crate::stdio::{print, print_stderr};
 
 /// Show the progress of a batch, its tasks per host, and why tasks are waiting or failed
 #[derive(Debug, Args)]
@@ -56,281 +56,296 @@ To investigate a failure:
   titan logs k3f9 17                 Show the stdout and stderr of task 17
   titan resume k3f9 --retry-failed   Retry the failed tasks";
 
-/// Most running tasks that are named in a host's line.
-const MAX_NAMED: usize = 4;
-/// Time between two looks at the batch with `-f`.
-const LOOK_SPAN: Duration = Duration::from_secs(1);
-/// Time between two questions to hosts that run the batch.
-const ASK_SPAN: Duration = Duration::from_secs(5);
+/// Maximum number of running tasks that are listed per host.
+const MAX_LISTED_TASKS: usize = 4;
+/// Polling interval of `--follow` for a local batch.
+const LOCAL_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Polling interval of `--follow` for a batch that is managed by its hosts.
+const REMOTE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-pub(super) fn run(args: &StatusArgs) -> Result<u8, Failure> {
-    let handle = frontend::find(&args.state, args.batch.as_deref())?;
+pub(super) fn run(args: &StatusArgs) -> Result<u8, CliError> {
+    let handle = frontend::find_batch(&args.state, args.batch.as_deref())?;
     let batch = &handle.stored;
     if args.follow {
         return titan_engine::runtime::block_on(follow(args, batch));
     }
     let view = handle.status()?;
-    print(shown(args, batch, &view))?;
-    Ok(code(args, &view))
+    print(format_status(args, batch, &view))?;
+    Ok(exit_code(args, &view))
 }
 
-/// Refreshes the cached status of all detached batches that are still running, at once.
-pub(super) fn ask_all(batches: &[Stored]) -> Result<(), Failure> {
-    let is_remote = |batch: &&Stored| Detached::of(&batch.path).is_some() && batch.is_under_way();
-    let remote: Vec<Stored> = batches.iter().filter(is_remote).cloned().collect();
-    if remote.is_empty() {
+/// Concurrently refreshes the cached status of all running detached batches, and warns about those without a quorum.
+pub(super) fn refresh_detached_statuses(batches: &[StoredBatch]) -> Result<(), CliError> {
+    let is_remote = |batch: &&StoredBatch| DetachRecord::read(&batch.path).is_some() && batch.is_running();
+    let remote_batches: Vec<StoredBatch> = batches.iter().filter(is_remote).cloned().collect();
+    if remote_batches.is_empty() {
         return Ok(());
     }
     titan_engine::runtime::block_on(async {
-        let ask = |batch: Stored| async move {
-            let view = frontend::handle(batch.clone())
+        let refresh = |batch: StoredBatch| async move {
+            let view = frontend::batch_handle(batch.clone())
                 .client()
                 .status()
                 .await
                 .ok()
-                .filter(|view| view.live.group.as_ref().is_some_and(|it| !it.has_quorum));
-            if let Some(reason) = view.and_then(|view| view.live.blocked) {
-                to_stderr(&format!("titan: batch {}: {}", batch.id, printable(&reason)));
+                .filter(|view| view.progress.group.as_ref().is_some_and(|group| !group.has_quorum));
+            if let Some(reason) = view.and_then(|view| view.progress.blocked_reason) {
+                print_stderr(&format!("titan: batch {}: {}", batch.id, printable(&reason)));
             }
         };
-        remote.into_iter().map(ask).collect::<JoinSet<()>>().join_all().await;
+        remote_batches.into_iter().map(refresh).collect::<JoinSet<()>>().join_all().await;
         Ok(())
     })
 }
 
-fn code(args: &StatusArgs, view: &View) -> u8 {
-    match view.end {
-        Some(end) if args.exit_code => end.exit_code,
+fn exit_code(args: &StatusArgs, view: &BatchView) -> u8 {
+    match view.last_exit {
+        Some(last_exit) if args.exit_code => last_exit.exit_code,
         // A batch that has no exit code yet must not look like success.
         None if args.exit_code => exit::TASKS_FAILED,
         _ => exit::SUCCESS,
     }
 }
 
-fn shown(args: &StatusArgs, batch: &Stored, view: &View) -> String {
-    if args.json { format!("{}\n", json_of(batch, view)) } else { text(batch, view) }
+fn format_status(args: &StatusArgs, batch: &StoredBatch, view: &BatchView) -> String {
+    if args.json { format!("{}\n", format_json(batch, view)) } else { format_text(batch, view) }
 }
 
-/// Prints the status each time it changes, until the batch ends or a signal says that the user has seen enough.
-async fn follow(args: &StatusArgs, batch: &Stored) -> Result<u8, Failure> {
-    let mut signals = Signals::listen()?;
-    let redraws = io::stdout().is_terminal() && !args.json;
-    let mut last = String::new();
+/// Prints the status whenever it changes, until the batch stops running or a signal arrives.
+async fn follow(args: &StatusArgs, batch: &StoredBatch) -> Result<u8, CliError> {
+    let mut signals = SignalListener::install()?;
+    let should_redraw = io::stdout().is_terminal() && !args.json;
+    let mut previous_output = String::new();
     loop {
-        // A later notice would shift the lines that are redrawn.
-        let client = if last.is_empty() { frontend::handle(batch.clone()).client() } else { Client::new(batch) };
+        // Only the first request may print notices. Later notices would shift the lines that are redrawn.
+        let client = if previous_output.is_empty() {
+            frontend::batch_handle(batch.clone()).client()
+        } else {
+            BatchClient::new(batch)
+        };
         let view = client.status().await?;
-        let next = shown(args, batch, &view);
-        if next != last {
-            let up = if redraws && !last.is_empty() { format!("\x1b[{}F\x1b[J", rows(&last)) } else { String::new() };
-            print(format!("{up}{next}"))?;
-            last = next;
+        let output = format_status(args, batch, &view);
+        if output != previous_output {
+            let erase_previous = if should_redraw && !previous_output.is_empty() {
+                format!("\x1b[{}F\x1b[J", count_terminal_rows(&previous_output))
+            } else {
+                String::new()
+            };
+            print(format!("{erase_previous}{output}"))?;
+            previous_output = output;
         }
-        if view.state != BatchState::Running {
-            return Ok(code(args, &view));
+        if view.state != BatchLifecycle::Running {
+            return Ok(exit_code(args, &view));
         }
-        let interval = if view.managers.is_empty() { LOOK_SPAN } else { ASK_SPAN };
-        if !looks_again(&mut signals, interval, batch).await {
+        let interval = if view.manager_hosts.is_empty() { LOCAL_POLL_INTERVAL } else { REMOTE_POLL_INTERVAL };
+        if !wait_for_next_poll(&mut signals, interval, batch).await {
             return Ok(exit::SUCCESS);
         }
     }
 }
 
-/// Counts the rows of the terminal that a text takes.
-fn rows(text: &str) -> usize {
+/// Returns the number of terminal rows that `text` occupies after line wrapping.
+fn count_terminal_rows(text: &str) -> usize {
     let width = tcgetwinsize(io::stdout()).map_or(0, |size| usize::from(size.ws_col));
-    text.lines().map(|line| if width == 0 { 1 } else { columns(line).div_ceil(width).max(1) }).sum()
+    text.lines().map(|line| if width == 0 { 1 } else { display_width(line).div_ceil(width).max(1) }).sum()
 }
 
-/// Waits until it is time for another look at a running batch. Returns false if a signal says that the user has seen enough.
-pub(super) async fn looks_again(signals: &mut Signals, span: Duration, batch: &Stored) -> bool {
+/// Sleeps for `interval`. If a signal arrives first, reports that the batch is still running and returns `false`.
+pub(super) async fn wait_for_next_poll(signals: &mut SignalListener, interval: Duration, batch: &StoredBatch) -> bool {
     tokio::select! {
-        () = tokio::time::sleep(span) => true,
+        () = tokio::time::sleep(interval) => true,
         _ = signals.next() => {
-            tell_that_it_runs(batch);
+            report_still_running(batch);
             false
         }
     }
 }
 
-/// Tells somebody who leaves a batch that it runs on.
-pub(super) fn tell_that_it_runs(batch: &Stored) {
-    to_stderr(&format!("titan: batch {} is still running; cancel it with: {}", batch.id, batch.command("cancel")));
+/// Reminds the user that the batch keeps running after this command exits.
+pub(super) fn report_still_running(batch: &StoredBatch) {
+    print_stderr(&format!("titan: batch {} is still running; cancel it with: {}", batch.id, batch.command("cancel")));
 }
 
-fn text(batch: &Stored, view: &View) -> String {
-    let live = &view.live;
-    let heading = batch.heading.clone().unwrap_or_default();
-    let mut text = format!("{}  {}  {}\n", batch.id, printable(&heading.name), view.state.word());
-    let _ = writeln!(text, "  {}", printable(&heading.shown));
-    let total = if live.is_growing { "?".to_owned() } else { live.total.to_string() };
-    let _ = write!(text, "  {} of {total} done", live.completed);
-    let pending = pending(view);
-    for (count, word) in [
-        (live.running, "running"),
-        (live.scheduled, "scheduled"),
+fn format_text(batch: &StoredBatch, view: &BatchView) -> String {
+    let progress = &view.progress;
+    let header = batch.header.clone().unwrap_or_default();
+    let mut text = format!("{}  {}  {}\n", batch.id, printable(&header.name), view.state.as_str());
+    let _ = writeln!(text, "  {}", printable(&header.command_line));
+    let total = if progress.is_growing { "?".to_owned() } else { progress.total.to_string() };
+    let _ = write!(text, "  {} of {total} done", progress.completed);
+    let pending = pending_count(view);
+    for (count, label) in [
+        (progress.running, "running"),
+        (progress.scheduled, "scheduled"),
         (pending, "pending"),
-        (live.failed, "failed"),
-        (live.cancelled, if view.state == BatchState::Interrupted { "remaining" } else { "cancelled" }),
-        (live.retries, "retried"),
+        (progress.failed, "failed"),
+        (progress.cancelled, if view.state == BatchLifecycle::Interrupted { "remaining" } else { "cancelled" }),
+        (progress.retries, "retried"),
     ] {
         if count > 0 {
-            let _ = write!(text, ", {count} {word}");
+            let _ = write!(text, ", {count} {label}");
         }
     }
-    let age = Duration::from_millis(now_ms().saturating_sub(heading.began_ms));
-    let by = view.holder.as_ref().map(|holder| format!(", run by {holder}")).unwrap_or_default();
-    let _ = writeln!(text, "; started {} ago{by}", human_duration(age));
-    if let Some([least, most]) = live.left.filter(|_| view.state == BatchState::Running) {
-        let [least, most] =
-            [least, most].map(|seconds| human_duration(Duration::from_secs(seconds.clamp(1.0, 1e9) as u64)));
-        let _ = writeln!(
-            text,
-            "  {} left",
-            if least == most { format!("about {least}") } else { format!("{least} to {most}") }
-        );
+    let age = Duration::from_millis(now_ms().saturating_sub(header.started_at_ms));
+    let owner_suffix = view.holder.as_ref().map(|holder| format!(", run by {holder}")).unwrap_or_default();
+    let _ = writeln!(text, "; started {} ago{owner_suffix}", human_duration(age));
+    if let Some([min, max]) = progress.eta_seconds.filter(|_| view.state == BatchLifecycle::Running) {
+        let [min, max] = [min, max].map(|seconds| human_duration(Duration::from_secs(seconds.clamp(1.0, 1e9) as u64)));
+        let _ =
+            writeln!(text, "  {} left", if min == max { format!("about {min}") } else { format!("{min} to {max}") });
     }
-    tell_workers(&mut text, view);
-    tell_replicas(&mut text, &live.services);
-    if !view.managers.is_empty() {
-        let hosts = printable(&view.managers.join(", "));
+    write_workers(&mut text, view);
+    write_service_replicas(&mut text, &progress.services);
+    if !view.manager_hosts.is_empty() {
+        let hosts = printable(&view.manager_hosts.join(", "));
         let attach = batch.command("attach");
-        let _ = match view.end {
+        let _ = match view.last_exit {
             None => writeln!(text, "  detached, managed by {hosts}; attach with: {attach}"),
             Some(_) => writeln!(text, "  results are still on the hosts; download them with: {attach}"),
         };
     }
-    if let Some(group) = live.group.as_ref().filter(|group| group.has_quorum && view.end.is_none()) {
+    if let Some(group) = progress.group.as_ref().filter(|group| group.has_quorum && view.last_exit.is_none()) {
         let leader = group.leader.iter().map(|leader| format!("leader: {leader}"));
-        let missing =
-            group.missing.iter().map(|(host, reason)| format!("the manager replica on {host} is down: {reason}"));
-        leader.chain(missing).for_each(|line| text.push_str(&format!("  {}\n", printable(&line))));
+        let unavailable =
+            group.unavailable.iter().map(|(host, reason)| format!("the manager replica on {host} is down: {reason}"));
+        leader.chain(unavailable).for_each(|line| text.push_str(&format!("  {}\n", printable(&line))));
     }
-    for wait in &live.waits {
-        let _ = writeln!(text, "  {}", printable(wait));
+    for reason in &progress.wait_reasons {
+        let _ = writeln!(text, "  {}", printable(reason));
     }
-    for LiveFailure { reason, state, count, tasks } in &live.failures {
-        let more = if (tasks.len() as u64) < *count { ", …" } else { "" };
-        let plural = if *count == 1 { "task" } else { "tasks" };
+    for FailureSummary { reason, state, count, tasks } in &progress.failures {
+        let ellipsis = if (tasks.len() as u64) < *count { ", …" } else { "" };
+        let noun = if *count == 1 { "task" } else { "tasks" };
         let tasks = printable(&tasks.join(", "));
-        let _ = writeln!(text, "  {count} {plural} {state}: {} ({plural} {tasks}{more})", printable(reason));
+        let _ = writeln!(text, "  {count} {noun} {state}: {} ({noun} {tasks}{ellipsis})", printable(reason));
     }
-    if live.failed > 0 {
+    if progress.failed > 0 {
         let _ = writeln!(text, "  show a task's output with: {} TASK", batch.command("logs"));
     }
-    if let Some(way) = continue_with(batch, view) {
-        let _ = writeln!(text, "  resume with: {way}");
+    if let Some(command) = suggested_resume_command(batch, view) {
+        let _ = writeln!(text, "  resume with: {command}");
     }
     text
 }
 
-/// Adds a line for each worker.
-fn tell_workers(text: &mut String, view: &View) {
-    let live = &view.live;
-    let width = live.workers.iter().map(|worker| printable(&worker.host).chars().count()).max().unwrap_or(0);
-    for LiveWorker { host, state, completed, faults, reason, running, .. } in &live.workers {
-        let state =
-            if view.state == BatchState::Running { format!("{:<12}", display_word(state)) } else { String::new() };
+/// Appends a line for each worker.
+fn write_workers(text: &mut String, view: &BatchView) {
+    let progress = &view.progress;
+    let width = progress.workers.iter().map(|worker| printable(&worker.host).chars().count()).max().unwrap_or(0);
+    for WorkerProgress { host, state, completed, faults, reason, running, .. } in &progress.workers {
+        let state = if view.state == BatchLifecycle::Running {
+            format!("{:<12}", display_state_name(state))
+        } else {
+            String::new()
+        };
         let _ = write!(text, "  {:width$}  {state}{completed:5} done", printable(host));
         if *faults > 0 {
-            let _ = write!(text, ", {}", counted(*faults, "host failure"));
+            let _ = write!(text, ", {}", pluralize(*faults, "host failure"));
         }
-        let names = running.iter().take(MAX_NAMED).map(|LiveTask { label, seconds, .. }| {
-            format!("{} ({})", printable(label), human_duration(Duration::from_secs_f64(seconds.clamp(0.0, 1e9))))
-        });
-        let names: Vec<String> = names.collect();
-        if !names.is_empty() {
-            let more = if running.len() > MAX_NAMED { ", …" } else { "" };
-            let _ = write!(text, "; running {}{more}", names.join(", "));
+        let task_labels =
+            running.iter().take(MAX_LISTED_TASKS).map(|TaskProgress { label, elapsed_seconds, .. }| {
+                format!(
+                    "{} ({})",
+                    printable(label),
+                    human_duration(Duration::from_secs_f64(elapsed_seconds.clamp(0.0, 1e9)))
+                )
+            });
+        let task_labels: Vec<String> = task_labels.collect();
+        if !task_labels.is_empty() {
+            let ellipsis = if running.len() > MAX_LISTED_TASKS { ", …" } else { "" };
+            let _ = write!(text, "; running {}{ellipsis}", task_labels.join(", "));
         }
         let _ =
             writeln!(text, "{}", reason.as_ref().map(|reason| format!(": {}", printable(reason))).unwrap_or_default());
     }
 }
 
-/// Adds a line for each replica of a service.
-fn tell_replicas(text: &mut String, services: &[LiveReplica]) {
-    for LiveReplica { service, replica, state, host, at, restarts, failure } in services {
-        let number = if services.iter().filter(|other| other.service == *service).count() > 1 {
+/// Appends a line for each service replica.
+fn write_service_replicas(text: &mut String, services: &[ServiceReplicaProgress]) {
+    for ServiceReplicaProgress { service, replica, state, host, address, restarts, failure } in services {
+        let replica_suffix = if services.iter().filter(|other| other.service == *service).count() > 1 {
             format!(" {replica}")
         } else {
             String::new()
         };
         let state = if state == "ended" { "stopped" } else { state.as_str() };
-        let _ = write!(text, "  {}{number} {state}", printable(service));
+        let _ = write!(text, "  {}{replica_suffix} {state}", printable(service));
         let _ = write!(text, "{}", host.as_ref().map(|host| format!(" on {}", printable(host))).unwrap_or_default());
-        let _ = write!(text, "{}", at.as_ref().map(|at| format!(": {}", printable(at))).unwrap_or_default());
+        let _ =
+            write!(text, "{}", address.as_ref().map(|address| format!(": {}", printable(address))).unwrap_or_default());
         if *restarts > 0 {
-            let _ = write!(text, " ({})", counted((*restarts).into(), "restart"));
+            let _ = write!(text, " ({})", pluralize((*restarts).into(), "restart"));
         }
         let _ = writeln!(
             text,
             "{}",
-            failure.as_ref().map(|why| format!("; last failure: {}", printable(why))).unwrap_or_default()
+            failure.as_ref().map(|reason| format!("; last failure: {}", printable(reason))).unwrap_or_default()
         );
     }
 }
 
-fn pending(view: &View) -> u64 {
-    let live = &view.live;
-    live.total - (live.scheduled + live.running + live.completed + live.failed + live.cancelled).min(live.total)
+fn pending_count(view: &BatchView) -> u64 {
+    let progress = &view.progress;
+    progress.total
+        - (progress.scheduled + progress.running + progress.completed + progress.failed + progress.cancelled)
+            .min(progress.total)
 }
 
-fn continue_with(batch: &Stored, view: &View) -> Option<String> {
+fn suggested_resume_command(batch: &StoredBatch, view: &BatchView) -> Option<String> {
     match view.state {
-        _ if !view.managers.is_empty() => None,
-        BatchState::Interrupted => Some(batch.way_on("")),
-        BatchState::Failed => Some(batch.way_on(" --retry-failed")),
-        BatchState::Running | BatchState::Completed | BatchState::Cancelled => None,
+        _ if !view.manager_hosts.is_empty() => None,
+        BatchLifecycle::Interrupted => Some(batch.resume_command("")),
+        BatchLifecycle::Failed => Some(batch.resume_command(" --retry-failed")),
+        BatchLifecycle::Running | BatchLifecycle::Completed | BatchLifecycle::Cancelled => None,
     }
 }
 
-/// Formats a time for programs, as in RFC 3339.
-pub(super) fn time(at_ms: u64) -> Value {
-    let at = UNIX_EPOCH.checked_add(Duration::from_millis(at_ms));
-    json!(at.map(|at| humantime::format_rfc3339_millis(at).to_string()))
+/// Formats a Unix timestamp as an RFC 3339 JSON string, or as `null` if it is out of range.
+pub(super) fn timestamp_json(unix_ms: u64) -> Value {
+    let time = UNIX_EPOCH.checked_add(Duration::from_millis(unix_ms));
+    json!(time.map(|time| humantime::format_rfc3339_millis(time).to_string()))
 }
 
-/// Serializes a replica. `address` is not part of the stored format, which only has the older key `at`.
-fn replica_json(replica: &LiveReplica) -> Value {
+/// Serializes a service replica. The stored format uses the legacy key `at`, so the `address` key is added here.
+fn replica_json(replica: &ServiceReplicaProgress) -> Value {
     let mut object = json!(replica);
-    object["address"] = json!(replica.at);
+    object["address"] = json!(replica.address);
     object
 }
 
-fn json_of(batch: &Stored, view: &View) -> String {
-    let live = &view.live;
-    let heading = batch.heading.clone().unwrap_or_default();
-    line(
+fn format_json(batch: &StoredBatch, view: &BatchView) -> String {
+    let progress = &view.progress;
+    let header = batch.header.clone().unwrap_or_default();
+    format_line(
         "status",
         json!({
             "batch": batch.id.as_str(),
-            "name": heading.name,
-            "command": heading.shown,
-            "state": view.state.word(),
-            "started": time(heading.began_ms),
-            "began": time(heading.began_ms),
-            "ended": view.end.map(|end| time(end.at_ms)),
-            "exit_code": view.end.map(|end| end.exit_code),
+            "name": header.name,
+            "command": header.command_line,
+            "state": view.state.as_str(),
+            "started": timestamp_json(header.started_at_ms),
+            "began": timestamp_json(header.started_at_ms),
+            "ended": view.last_exit.map(|last_exit| timestamp_json(last_exit.at_ms)),
+            "exit_code": view.last_exit.map(|last_exit| last_exit.exit_code),
             "pid": view.holder.as_ref().map(|holder| holder.pid),
-            "managers": view.managers,
-            "leader": live.group.as_ref().and_then(|group| group.leader.as_ref()),
-            "quorum": live.group.as_ref().map(|group| group.has_quorum),
-            "unreachable_managers": live.group.iter().flat_map(|group| &group.missing).map(|(host, _)| host).collect::<Vec<_>>(),
+            "managers": view.manager_hosts,
+            "leader": progress.group.as_ref().and_then(|group| group.leader.as_ref()),
+            "quorum": progress.group.as_ref().map(|group| group.has_quorum),
+            "unreachable_managers": progress.group.iter().flat_map(|group| &group.unavailable).map(|(host, _)| host).collect::<Vec<_>>(),
             "manager_host": view.holder.as_ref().map(|holder| &holder.host),
             "on": view.holder.as_ref().map(|holder| &holder.host),
             "tasks": {
-                "total": live.total, "growing": live.is_growing, "pending": pending(view), "scheduled": live.scheduled,
-                "running": live.running, "completed": live.completed, "failed": live.failed, "cancelled": live.cancelled,
+                "total": progress.total, "growing": progress.is_growing, "pending": pending_count(view), "scheduled": progress.scheduled,
+                "running": progress.running, "completed": progress.completed, "failed": progress.failed, "cancelled": progress.cancelled,
             },
-            "retries": live.retries,
-            "seconds": live.seconds,
-            "workers": live.workers,
-            "services": live.services.iter().map(replica_json).collect::<Vec<_>>(),
-            "waits": live.waits,
-            "failures": live.failures,
-            "resume_command": continue_with(batch, view),
-            "continue_with": continue_with(batch, view),
+            "retries": progress.retries,
+            "seconds": progress.elapsed_seconds,
+            "workers": progress.workers,
+            "services": progress.services.iter().map(replica_json).collect::<Vec<_>>(),
+            "waits": progress.wait_reasons,
+            "failures": progress.failures,
+            "resume_command": suggested_resume_command(batch, view),
+            "continue_with": suggested_resume_command(batch, view),
             "directory": batch.path.display().to_string(),
         }),
     )

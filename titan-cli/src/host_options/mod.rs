@@ -1,4 +1,4 @@
-//! The options that say where a command runs.
+//! The options that select the hosts on which a command runs.
 
 #[cfg(test)]
 mod tests;
@@ -9,16 +9,16 @@ use std::path::PathBuf;
 use clap::Args;
 use titan_config::cluster::slots::{Jobs, parse_jobs};
 use titan_config::text::printable;
-use titan_config::{PodError, SrunError, SrunProblem, parse_partial_pod, parse_srun_options};
-use titan_spec::hosts::{Environment, HostRequest, HostSelection};
+use titan_config::{PodError, SrunError, SrunErrorKind, parse_partial_pod, parse_srun_options};
+use titan_spec::hosts::{HostRequest, HostSelection, HostSelectionEnv};
 
-use crate::exit::Failure;
-use crate::tell;
+use crate::exit::CliError;
+use crate::stdio;
 
-/// Most agents on this machine: each is a process with pipes of its own.
-const MOST_AGENTS: u32 = 1024;
+/// Maximum number of local agents. Each one is a separate process with its own pipes.
+const MAX_LOCAL_AGENTS: u32 = 1024;
 
-/// Not a doc comment: its brackets would be links.
+/// Help for `--hosts`. It is not a doc comment on the field, because rustdoc would parse its brackets as links.
 const HOSTS_HELP: &str = "Comma-separated list of hosts. Write each host as [SLOTS/][USER@]HOST[:PORT], or as `:` for \
      localhost. A host may contain ranges, as in `node[01-16]`. With --cluster, use host names from the cluster file";
 
@@ -43,11 +43,11 @@ pub(crate) struct HostOptions {
     pub(crate) sshloginfile: Vec<PathBuf>,
     /// Run on the local machine. One agent uses all cores; if you specify N, then N agents share the cores
     #[arg(long, value_name = "N", num_args = 0..=1, value_parser = parse_local, global = true)]
-    #[expect(clippy::option_option, reason = "not given, given, given with a number")]
+    #[expect(clippy::option_option, reason = "the flag is optional, and so is its value")]
     pub(crate) local: Option<Option<u32>>,
     /// Run on Slurm nodes, with srun options such as '-p batch -c 8 -t 1h -N 4' [default: the current allocation]
     #[arg(long, value_name = "OPTIONS", num_args = 0..=1, value_parser = parse_slurm, require_equals = true, global = true)]
-    #[expect(clippy::option_option, reason = "not given, given, given with options")]
+    #[expect(clippy::option_option, reason = "the flag is optional, and so is its value")]
     pub(crate) slurm: Option<Option<String>>,
     /// Run in Kubernetes pods, with an image and settings such as python:3.13,cpus=4,memory=8G,pods=10. The other
     /// settings are gpus, namespace, context and template
@@ -71,20 +71,20 @@ pub(crate) struct HostOptions {
 }
 
 impl HostOptions {
-    pub(crate) fn request(&self) -> HostRequest {
+    pub(crate) fn to_request(&self) -> HostRequest {
         let Self { cluster, hosts, sshloginfile, local, slurm, kubernetes, jobs } = self.clone();
         HostRequest { cluster, hosts, login_files: sshloginfile, local, slurm, kubernetes, jobs }
     }
 
-    /// Selects the hosts for a command of this process, and warns about a likely mistake.
-    pub(crate) fn select(&self) -> Result<HostSelection, Failure> {
-        let selection = self.request().resolve(&Environment::of_process()?)?;
+    /// Resolves the options in the environment of this process, and warns about duplicate hosts.
+    pub(crate) fn select(&self) -> Result<HostSelection, CliError> {
+        let selection = self.to_request().resolve(&HostSelectionEnv::from_process()?)?;
         warn_of_duplicates(&selection);
         Ok(selection)
     }
 
-    /// Returns the words that choose the same place, without what is found by itself.
-    pub(crate) fn words(&self) -> Vec<String> {
+    /// Converts the options back to command-line arguments. Defaults and auto-discovered files are not included.
+    pub(crate) fn to_args(&self) -> Vec<String> {
         let cluster =
             self.cluster.iter().flat_map(|file| ["--cluster".to_owned(), file.to_string_lossy().into_owned()]);
         let hosts = self.hosts.iter().flat_map(|list| ["--hosts".to_owned(), list.clone()]);
@@ -102,32 +102,32 @@ impl HostOptions {
 }
 
 #[derive(Debug, thiserror::Error)]
-enum OptionError {
+enum HostOptionError {
     #[error(
         "expected a number of agents: use --local=N; to omit the number, write 'titan run KERNEL --local' or 'titan map \
          --local -- COMMAND'"
     )]
     AgentsNotANumber,
-    #[error("expected 1 to {MOST_AGENTS} agents")]
+    #[error("expected 1 to {MAX_LOCAL_AGENTS} agents")]
     AgentsOutOfRange,
     #[error(transparent)]
     Slurm(SrunError),
-    /// The shell has probably split the options of srun into several arguments.
+    /// The shell has probably split the srun options into several arguments.
     #[error("{0}; quote all options together, as in --slurm '-p batch -c 8'")]
     UnquotedSlurm(#[source] SrunError),
 }
 
-fn parse_local(text: &str) -> Result<u32, OptionError> {
-    if text.is_empty() || !text.bytes().all(|digit| digit.is_ascii_digit()) {
-        return Err(OptionError::AgentsNotANumber);
+fn parse_local(text: &str) -> Result<u32, HostOptionError> {
+    if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return Err(HostOptionError::AgentsNotANumber);
     }
-    text.parse().ok().filter(|count| (1..=MOST_AGENTS).contains(count)).ok_or(OptionError::AgentsOutOfRange)
+    text.parse().ok().filter(|count| (1..=MAX_LOCAL_AGENTS).contains(count)).ok_or(HostOptionError::AgentsOutOfRange)
 }
 
-fn parse_slurm(text: &str) -> Result<String, OptionError> {
+fn parse_slurm(text: &str) -> Result<String, HostOptionError> {
     parse_srun_options(text).map(|_| text.to_owned()).map_err(|error| match &error.problem {
-        SrunProblem::MissingValue { option } if option == text => OptionError::UnquotedSlurm(error),
-        _ => OptionError::Slurm(error),
+        SrunErrorKind::MissingValue { option } if option == text => HostOptionError::UnquotedSlurm(error),
+        _ => HostOptionError::Slurm(error),
     })
 }
 
@@ -135,18 +135,18 @@ fn parse_kubernetes(text: &str) -> Result<String, PodError> {
     parse_partial_pod(text).map(|_| text.to_owned())
 }
 
-/// Warns if two hosts are most likely the same one. That works, but is probably a mistake.
+/// Warns if two entries appear to be the same host. This is allowed, but is probably a mistake.
 pub(crate) fn warn_of_duplicates(selection: &HostSelection) {
-    if let Some([first, second]) = selection.cluster.find_twice().map(|twice| twice.map(printable)) {
-        tell::to_stderr(&format!(
+    if let Some([first, second]) = selection.cluster.find_twice().map(|names| names.map(printable)) {
+        stdio::print_stderr(&format!(
             "titan: warning: '{first}' and '{second}' appear to be the same host, so that host would run twice as \
              many concurrent tasks; remove one of the two entries"
         ));
     }
 }
 
-/// Options of srun, and none of titan's, that somebody may write alone.
-const ALONE: [&str; 15] = [
+/// Long srun options that `--slurm` takes as its value. Titan's own options must not be listed here.
+const SRUN_LONG_OPTIONS: [&str; 15] = [
     "--account",
     "--clusters",
     "--constraint",
@@ -164,27 +164,30 @@ const ALONE: [&str; 15] = [
     "--time",
 ];
 
-/// Short options of srun, and none of titan's.
-const ALONE_AND_SHORT: [&str; 6] = ["-A", "-G", "-c", "-p", "-t", "-w"];
+/// Short srun options that `--slurm` takes as its value. Titan's own options must not be listed here.
+const SRUN_SHORT_OPTIONS: [&str; 6] = ["-A", "-G", "-c", "-p", "-t", "-w"];
 
-/// Joins `--slurm` with the options of srun if these are its next word. Other words after it have nothing to do with it.
-pub(crate) fn join_slurm_options(words: impl Iterator<Item = OsString>) -> impl Iterator<Item = OsString> {
-    let mut words = words.peekable();
+/// Rewrites `--slurm OPTIONS` as `--slurm=OPTIONS` if the next argument looks like srun options.
+///
+/// Any other argument after `--slurm` is left alone, because the flag's value is optional.
+pub(crate) fn join_slurm_options(args: impl Iterator<Item = OsString>) -> impl Iterator<Item = OsString> {
+    let mut args = args.peekable();
     std::iter::from_fn(move || {
-        let word = words.next()?;
-        let is_asked = |next: &OsString| {
+        let arg = args.next()?;
+        let is_srun_options = |next: &OsString| {
             let next = next.to_string_lossy();
             let name = next.split('=').next().unwrap_or_default();
-            let is_short = ALONE_AND_SHORT.iter().any(|short| next.starts_with(short));
-            next.starts_with('-') && (next.trim().contains(char::is_whitespace) || ALONE.contains(&name) || is_short)
+            let is_short_option = SRUN_SHORT_OPTIONS.iter().any(|option| next.starts_with(option));
+            next.starts_with('-')
+                && (next.trim().contains(char::is_whitespace) || SRUN_LONG_OPTIONS.contains(&name) || is_short_option)
         };
-        match word == "--slurm" {
-            true => words.next_if(is_asked).map_or(Some(word), |options| {
-                let mut whole = OsString::from("--slurm=");
-                whole.push(options);
-                Some(whole)
+        match arg == "--slurm" {
+            true => args.next_if(is_srun_options).map_or(Some(arg), |options| {
+                let mut joined = OsString::from("--slurm=");
+                joined.push(options);
+                Some(joined)
             }),
-            false => Some(word),
+            false => Some(arg),
         }
     })
 }

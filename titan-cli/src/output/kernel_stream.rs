@@ -1,6 +1,7 @@
-//! The image or video that a kernel writes to stdout. Each process produces the same stream from its start.
+//! Writes a kernel's image or video to stdout, resuming where a previous run stopped.
 //!
-//! The rest of a stream is useless alone, so only the file that has its beginning is continued. Any other gets all of it.
+//! Every run of a batch produces the same stream from the beginning. The tail of a stream is useless on its own, so
+//! bytes are skipped only if stdout is the file that already contains them. Any other destination gets the full stream.
 
 use std::fs::{File, Metadata};
 use std::io::{self, Write};
@@ -14,50 +15,62 @@ use titan_store::cursors::CursorFile;
 
 use crate::background;
 
-/// Its one slot has the device and inode of the file, the offset of the stream in it, and the minimum and maximum of its
-/// length, which differ during a write.
+/// Name of the cursor file.
+///
+/// Its only slot holds the device and inode of the output file, the offset at which the stream starts in that file, and
+/// the minimum and maximum length of the file. The two lengths differ while a write is in progress.
 const CURSOR_FILE: &str = "stream";
 
-/// Stdout, without the bytes that it already has.
+/// A writer for stdout that skips the bytes that a previous run has already written.
 pub(super) struct KernelStream {
     stdout: File,
     skip_bytes: u64,
-    cursor: Option<Cursor>,
+    cursor: Option<KernelStreamCursor>,
 }
 
-struct Cursor {
+struct KernelStreamCursor {
     file: CursorFile,
     device: u64,
     inode: u64,
-    written: Range<u64>,
+    written_range: Range<u64>,
 }
 
 impl KernelStream {
-    /// `retries_failed`: the stream may differ from what was written.
-    pub(super) fn open(batch: &Path, retries_failed: bool) -> io::Result<Self> {
+    /// Opens stdout. With `retry_failed`, no bytes are skipped, because the stream may differ from the previous run's.
+    pub(super) fn open(batch_path: &Path, retry_failed: bool) -> io::Result<Self> {
         let stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
         let metadata = stdout.metadata()?;
         if !metadata.is_file() {
             return Ok(Self { stdout, skip_bytes: 0, cursor: None });
         }
-        if background::is_here() {
-            // The file belongs to this batch, and has nothing else.
-            return Ok(Self { stdout, skip_bytes: if retries_failed { 0 } else { metadata.len() }, cursor: None });
+        if background::is_background_process() {
+            // Stdout is a file in the batch directory that contains only this stream.
+            return Ok(Self { stdout, skip_bytes: if retry_failed { 0 } else { metadata.len() }, cursor: None });
         }
-        let skip_bytes = written_bytes(batch, &metadata).filter(|_| !retries_failed).unwrap_or(0);
-        let file = CursorFile::open(batch, CURSOR_FILE)?;
-        let written = metadata.len() - skip_bytes..metadata.len();
+        let skip_bytes = bytes_already_written(batch_path, &metadata).filter(|_| !retry_failed).unwrap_or(0);
+        let file = CursorFile::open(batch_path, CURSOR_FILE)?;
+        let written_range = metadata.len() - skip_bytes..metadata.len();
         Ok(Self {
             stdout,
             skip_bytes,
-            cursor: Some(Cursor { file, device: metadata.dev(), inode: metadata.ino(), written }),
+            cursor: Some(KernelStreamCursor { file, device: metadata.dev(), inode: metadata.ino(), written_range }),
         })
     }
 
-    fn record(&mut self, written_bytes: usize, pending_bytes: usize) -> io::Result<()> {
-        let Some(Cursor { file, device, inode, written }) = &mut self.cursor else { return Ok(()) };
-        written.end += written_bytes as u64;
-        file.store(1, Some([*device, *inode, written.start, written.end, written.end + pending_bytes as u64, 0]))
+    fn save_cursor(&mut self, written_bytes: usize, pending_bytes: usize) -> io::Result<()> {
+        let Some(KernelStreamCursor { file, device, inode, written_range }) = &mut self.cursor else { return Ok(()) };
+        written_range.end += written_bytes as u64;
+        file.store(
+            1,
+            Some([
+                *device,
+                *inode,
+                written_range.start,
+                written_range.end,
+                written_range.end + pending_bytes as u64,
+                0,
+            ]),
+        )
     }
 }
 
@@ -68,9 +81,9 @@ impl Write for KernelStream {
             self.skip_bytes -= skipped;
             return Ok(skipped as usize);
         }
-        self.record(0, bytes.len())?;
-        let written = self.stdout.write(bytes);
-        self.record(*written.as_ref().unwrap_or(&0), 0).and(written)
+        self.save_cursor(0, bytes.len())?;
+        let result = self.stdout.write(bytes);
+        self.save_cursor(*result.as_ref().unwrap_or(&0), 0).and(result)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -78,9 +91,12 @@ impl Write for KernelStream {
     }
 }
 
-/// Returns how much of the stream a foreground process has written to a file, if the file still ends with that.
-pub(super) fn written_bytes(batch: &Path, file: &Metadata) -> Option<u64> {
-    let [device, inode, start, min_bytes, max_bytes, _] = *cursors::read(batch, CURSOR_FILE).first()?;
-    let is_unchanged = [device, inode] == [file.dev(), file.ino()] && (min_bytes..=max_bytes).contains(&file.len());
-    is_unchanged.then(|| file.len() - start)
+/// Returns how many bytes of the stream a foreground process has written to the file with this metadata.
+///
+/// Returns `None` if it is a different file, or if its length has changed since.
+pub(super) fn bytes_already_written(batch_path: &Path, metadata: &Metadata) -> Option<u64> {
+    let [device, inode, start, min_len, max_len, _] = *cursors::read_slots(batch_path, CURSOR_FILE).first()?;
+    let is_unchanged =
+        [device, inode] == [metadata.dev(), metadata.ino()] && (min_len..=max_len).contains(&metadata.len());
+    is_unchanged.then(|| metadata.len() - start)
 }

@@ -1,9 +1,9 @@
-//! The destinations of the output of tasks. The engine decides what is printed when.
+//! Writes task output to its destinations. The engine decides what is printed and when.
 //!
-//! # Layout
-//! - [`reporter`]: takes each task that has ended.
-//! - [`streams`]: titan's own stdout and stderr; [`replay`]: what `titan attach` writes to them.
-//! - [`kernel_stream`]: an image or video on stdout.
+//! - [`reporter`] handles the result of each finished task.
+//! - [`streams`] writes to stdout and stderr without blocking.
+//! - [`replay`] copies the saved output of a background process, for `titan attach`.
+//! - [`kernel_stream`] writes an image or video to stdout.
 
 mod kernel_stream;
 pub(crate) mod replay;

@@ -1,7 +1,8 @@
-//! Copies the output that a background process has saved to the streams of `titan attach`.
+//! Copies the saved output of a background process to the stdout and stderr of `titan attach`.
 //!
-//! A viewer that is stopped leaves a cursor, from which the next one continues. After a viewer that has reached the end, the
-//! next one starts from the beginning. So do viewers on a terminal and concurrent viewers, which leave no cursor.
+//! An interrupted `titan attach` saves a cursor, from which the next one continues. Once all output has been printed,
+//! the next one starts from the beginning again. The cursor is neither read nor saved if stdout is a terminal or
+//! `/dev/null`, or if another `titan attach` is using it.
 
 use std::fs::{self, File};
 use std::io::{self, IsTerminal};
@@ -9,88 +10,88 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use titan_config::paths::named;
-use titan_lifecycle::output_files::{PRINTED, SAID};
+use titan_config::paths::error_with_path;
+use titan_lifecycle::output_files::{STDERR_FILE, STDOUT_FILE};
 use titan_store::cursors::CursorFile;
 
 use super::kernel_stream;
-use super::streams::{REPETITION_WARNING, Stream};
+use super::streams::{OutputStream, REPEATED_OUTPUT_WARNING};
 
 const CURSOR_FILE: &str = "attach";
-const READ_BYTES: usize = 64 << 10;
+const READ_BUFFER_BYTES: usize = 64 << 10;
 
-/// Arrays of two have stdout, then stderr.
-pub(crate) struct Replay {
-    /// The saved files with their destinations. A quiet viewer has only the first.
-    streams: Vec<(PathBuf, Stream)>,
-    start: [u64; 2],
+/// A replay of a batch's saved output. The offset arrays hold the value for stdout, then the value for stderr.
+pub(crate) struct OutputReplay {
+    /// The saved files and their destinations. With `--quiet`, only stdout is replayed.
+    streams: Vec<(PathBuf, OutputStream)>,
+    start_offsets: [u64; 2],
     offsets: [u64; 2],
     cursor: Option<CursorFile>,
     /// The device and inode of stdout.
-    destination: [u64; 2],
+    stdout_id: [u64; 2],
 }
 
-impl Replay {
-    /// Also returns messages for the user.
-    pub(crate) fn open(batch: &Path, is_quiet: bool) -> io::Result<(Self, Vec<String>)> {
-        let mut streams = vec![(batch.join(PRINTED), Stream::new(io::stdout().as_fd())?)];
+impl OutputReplay {
+    /// Starts a replay at the saved cursor, if there is one. Also returns messages to show to the user.
+    pub(crate) fn open(batch_path: &Path, is_quiet: bool) -> io::Result<(Self, Vec<String>)> {
+        let mut streams = vec![(batch_path.join(STDOUT_FILE), OutputStream::new(io::stdout().as_fd())?)];
         if !is_quiet {
-            streams.push((batch.join(SAID), Stream::new(io::stderr().as_fd())?));
+            streams.push((batch_path.join(STDERR_FILE), OutputStream::new(io::stderr().as_fd())?));
         }
         let stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?).metadata()?;
-        let destination = [stdout.dev(), stdout.ino()];
-        let mut replay = Self { streams, start: [0; 2], offsets: [0; 2], cursor: None, destination };
+        let stdout_id = [stdout.dev(), stdout.ino()];
+        let mut replay = Self { streams, start_offsets: [0; 2], offsets: [0; 2], cursor: None, stdout_id };
         let mut messages = Vec::new();
-        let is_discarded = fs::metadata("/dev/null").is_ok_and(|null| [null.dev(), null.ino()] == destination);
+        let is_discarded = fs::metadata("/dev/null").is_ok_and(|null| [null.dev(), null.ino()] == stdout_id);
         if io::stdout().is_terminal() || is_discarded {
             return Ok((replay, messages));
         }
-        // Saved output can be read from a full or read-only disk too.
-        let cursor = CursorFile::open(batch, CURSOR_FILE).ok().filter(CursorFile::try_lock);
+        // The cursor is optional, so that output can be replayed from a full or read-only disk.
+        let cursor = CursorFile::open(batch_path, CURSOR_FILE).ok().filter(CursorFile::try_lock);
         let Some(((slots, was_killed), cursor)) = cursor.and_then(|mut cursor| Some((cursor.load().ok()?, cursor)))
         else {
             return Ok((replay, messages));
         };
-        let [printed, said, device, inode, ..] = slots.first().copied().flatten().unwrap_or_default();
-        let is_overwritten = stdout.is_file() && stdout.len() == 0 && [device, inode] == destination;
-        if let Some(written) = kernel_stream::written_bytes(batch, &stdout) {
-            replay.offsets = [written, said];
-        } else if !is_overwritten {
-            replay.start = [printed, said];
-            replay.offsets = [printed, said];
-            messages.extend((printed > 0).then(|| {
+        let [stdout_offset, stderr_offset, device, inode, ..] = slots.first().copied().flatten().unwrap_or_default();
+        let was_truncated = stdout.is_file() && stdout.len() == 0 && [device, inode] == stdout_id;
+        if let Some(written_bytes) = kernel_stream::bytes_already_written(batch_path, &stdout) {
+            replay.offsets = [written_bytes, stderr_offset];
+        } else if !was_truncated {
+            replay.start_offsets = [stdout_offset, stderr_offset];
+            replay.offsets = [stdout_offset, stderr_offset];
+            messages.extend((stdout_offset > 0).then(|| {
                 format!(
-                    "titan: continuing after the {printed} bytes that an interrupted 'titan attach' printed; to print \
+                    "titan: continuing after the {stdout_offset} bytes that an interrupted 'titan attach' printed; to print \
                      everything, attach again afterwards"
                 )
             }));
-            messages.extend(was_killed.then(|| REPETITION_WARNING.to_owned()));
+            messages.extend(was_killed.then(|| REPEATED_OUTPUT_WARNING.to_owned()));
         }
         replay.cursor = Some(cursor);
         Ok((replay, messages))
     }
 
-    /// Returns how much of each file is no longer waited for.
+    /// Returns the number of bytes copied from each file, or `u64::MAX` for a file that is not replayed.
     pub(crate) fn consumed_bytes(&self) -> [u64; 2] {
         std::array::from_fn(|index| if index < self.streams.len() { self.offsets[index] } else { u64::MAX })
     }
 
     pub(crate) fn has_more(&self) -> bool {
         let mut files = self.streams.iter().zip(self.offsets);
-        files.any(|((path, _), offset)| fs::metadata(path).is_ok_and(|data| data.len() > offset))
+        files.any(|((path, _), offset)| fs::metadata(path).is_ok_and(|metadata| metadata.len() > offset))
     }
 
-    /// Copies everything that was saved, for as long as `continues`, which is called often, returns true.
-    pub(crate) fn copy(&mut self, continues: &mut dyn FnMut(&Self) -> bool) -> io::Result<()> {
-        let mut buffer = vec![0; READ_BYTES];
+    /// Copies all output saved so far. Calls `should_continue` before each read, and stops early if it returns `false`.
+    pub(crate) fn copy(&mut self, should_continue: &mut dyn FnMut(&Self) -> bool) -> io::Result<()> {
+        let mut buffer = vec![0; READ_BUFFER_BYTES];
         for index in 0..self.streams.len() {
             let path = self.streams[index].0.clone();
             let file = match File::open(&path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                opened => opened.map_err(|error| named(&path, &error))?,
+                result => result.map_err(|error| error_with_path(&path, &error))?,
             };
-            while continues(self) {
-                match file.read_at(&mut buffer, self.offsets[index]).map_err(|error| named(&path, &error))? {
+            while should_continue(self) {
+                match file.read_at(&mut buffer, self.offsets[index]).map_err(|error| error_with_path(&path, &error))? {
                     0 => break,
                     length => self.write(index, &buffer[..length])?,
                 }
@@ -103,35 +104,37 @@ impl Replay {
         self.cursor.as_mut().map_or(Ok(()), |cursor| cursor.set_writing(true))?;
         let (_, stream) = &self.streams[index];
         match stream.write(bytes) {
-            Ok(written) => self.offsets[index] += written as u64,
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => stream.wait(),
+            Ok(written_bytes) => self.offsets[index] += written_bytes as u64,
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => stream.wait_writable(),
             Err(error) => {
                 if error.kind() == io::ErrorKind::BrokenPipe {
-                    // A reader such as `head` has dropped some of what it was given.
-                    self.offsets = self.start;
+                    // A reader such as `head` may have discarded bytes that were written, so do not advance the cursor.
+                    self.offsets = self.start_offsets;
                 }
                 return Err(error);
             }
         }
-        self.save()
+        self.save_cursor()
     }
 
-    fn save(&self) -> io::Result<()> {
-        let [printed, said] = self.offsets;
-        let [device, inode] = self.destination;
-        self.cursor.as_ref().map_or(Ok(()), |cursor| cursor.store(1, Some([printed, said, device, inode, 0, 0])))
+    fn save_cursor(&self) -> io::Result<()> {
+        let [stdout_offset, stderr_offset] = self.offsets;
+        let [device, inode] = self.stdout_id;
+        self.cursor
+            .as_ref()
+            .map_or(Ok(()), |cursor| cursor.store(1, Some([stdout_offset, stderr_offset, device, inode, 0, 0])))
     }
 
-    /// Makes the next viewer start from the beginning.
+    /// Makes the next replay start from the beginning.
     pub(crate) fn rewind(&mut self) {
         self.offsets = [0; 2];
     }
 }
 
-impl Drop for Replay {
+impl Drop for OutputReplay {
     fn drop(&mut self) {
-        // After a failure, the next viewer warns.
-        if let (Ok(()), Some(cursor)) = (self.save(), &mut self.cursor) {
+        // If saving fails, the writing flag stays set, so the next replay warns that output may be repeated.
+        if let (Ok(()), Some(cursor)) = (self.save_cursor(), &mut self.cursor) {
             let _ = cursor.set_writing(false);
         }
     }

@@ -1,5 +1,6 @@
-//! Titan's own stdout and stderr, written without waiting for their reader, so that the number of written bytes is known
-//! when Titan is interrupted.
+//! Nonblocking writes to stdout and stderr.
+//!
+//! Because writes never block on the reader, Titan knows exactly how many bytes it has written when it is interrupted.
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Write};
@@ -12,152 +13,161 @@ use rustix::net::{SendFlags, send};
 use rustix::pipe::PIPE_BUF;
 use titan_engine::sinks::print::Console;
 use titan_platform::fs::{reopen_nonblocking, send_to_pipe};
-use titan_proto::capture::Channel;
+use titan_proto::capture::CaptureChannel;
 use titan_store::system::BoxFuture;
 
 use crate::background;
-use crate::progress::Stage;
+use crate::progress::RendererHandle;
 
-/// Maximum duration of one wait for a reader.
+/// Maximum duration of one wait for a stream to become writable.
 const WAIT_TIMEOUT: Duration = Duration::from_millis(20);
 
-pub(crate) const REPETITION_WARNING: &str =
+pub(crate) const REPEATED_OUTPUT_WARNING: &str =
     "titan: warning: the previous titan process did not exit cleanly, so the end of its output may be repeated";
 
-/// One stream. Other processes share its file description, so that cannot be made nonblocking.
-pub(crate) struct Stream {
+/// Stdout or stderr. The open file description is shared with other processes, so `O_NONBLOCK` must not be set on it.
+pub(crate) struct OutputStream {
     file: File,
-    kind: Kind,
+    kind: OutputStreamKind,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Kind {
-    /// A pipe that was reopened as nonblocking.
-    OwnPipe,
-    /// Any other pipe. Once it is writable, it takes `PIPE_BUF` bytes without blocking.
+enum OutputStreamKind {
+    /// A pipe that was reopened to get a private, nonblocking file description.
+    ReopenedPipe,
+    /// Any other pipe. Once it is writable, it accepts `PIPE_BUF` bytes without blocking.
     SharedPipe,
     Socket,
     Terminal,
     File,
 }
 
-impl Stream {
-    pub(crate) fn new(stream: BorrowedFd<'_>) -> io::Result<Self> {
-        let file = File::from(stream.try_clone_to_owned()?);
+impl OutputStream {
+    pub(crate) fn new(fd: BorrowedFd<'_>) -> io::Result<Self> {
+        let file = File::from(fd.try_clone_to_owned()?);
         let kind = match file.metadata()?.file_type() {
-            kind if kind.is_fifo() => match reopen_nonblocking(&file) {
-                Some(file) => return Ok(Self { file, kind: Kind::OwnPipe }),
-                None => Kind::SharedPipe,
+            file_type if file_type.is_fifo() => match reopen_nonblocking(&file) {
+                Some(file) => return Ok(Self { file, kind: OutputStreamKind::ReopenedPipe }),
+                None => OutputStreamKind::SharedPipe,
             },
-            kind if kind.is_socket() => Kind::Socket,
-            _ if file.is_terminal() => Kind::Terminal,
-            _ => Kind::File,
+            file_type if file_type.is_socket() => OutputStreamKind::Socket,
+            _ if file.is_terminal() => OutputStreamKind::Terminal,
+            _ => OutputStreamKind::File,
         };
         Ok(Self { file, kind })
     }
 
     /// Writes some of the bytes, or fails with [`io::ErrorKind::WouldBlock`].
     pub(crate) fn write(&self, bytes: &[u8]) -> io::Result<usize> {
-        let written = match self.kind {
-            Kind::SharedPipe | Kind::Terminal if !self.is_writable(Duration::ZERO) => {
+        let result = match self.kind {
+            OutputStreamKind::SharedPipe | OutputStreamKind::Terminal if !self.is_writable(Duration::ZERO) => {
                 Err(io::ErrorKind::WouldBlock.into())
             }
-            Kind::SharedPipe => (&self.file).write(&bytes[..bytes.len().min(PIPE_BUF)]),
-            Kind::Socket => send(&self.file, bytes, SendFlags::DONTWAIT).map_err(io::Error::from),
-            Kind::OwnPipe | Kind::Terminal | Kind::File => (&self.file).write(bytes),
+            OutputStreamKind::SharedPipe => (&self.file).write(&bytes[..bytes.len().min(PIPE_BUF)]),
+            OutputStreamKind::Socket => send(&self.file, bytes, SendFlags::DONTWAIT).map_err(io::Error::from),
+            OutputStreamKind::ReopenedPipe | OutputStreamKind::Terminal | OutputStreamKind::File => {
+                (&self.file).write(bytes)
+            }
         };
-        written.map_err(|error| {
+        result.map_err(|error| {
             if error.kind() == io::ErrorKind::Interrupted { io::ErrorKind::WouldBlock.into() } else { error }
         })
     }
 
-    /// Waits briefly for the reader.
-    pub(crate) fn wait(&self) {
+    /// Waits up to [`WAIT_TIMEOUT`] for the stream to become writable.
+    pub(crate) fn wait_writable(&self) {
         self.is_writable(WAIT_TIMEOUT);
     }
 
-    /// A stream that has failed counts as writable, so that a write reports the error.
+    /// Polls the stream. A stream in an error state counts as writable, so that the next write reports the error.
     fn is_writable(&self, timeout: Duration) -> bool {
-        let ready = poll(&mut [PollFd::new(&self.file, PollFlags::OUT)], Timespec::try_from(timeout).ok().as_ref());
-        !matches!(ready, Ok(0) | Err(rustix::io::Errno::INTR))
+        let ready_count =
+            poll(&mut [PollFd::new(&self.file, PollFlags::OUT)], Timespec::try_from(timeout).ok().as_ref());
+        !matches!(ready_count, Ok(0) | Err(rustix::io::Errno::INTR))
     }
 }
 
-/// The two streams that the output of tasks is printed to.
-pub(super) struct Streams {
-    stdout: Stream,
-    stderr: Stream,
-    stage: Stage,
-    /// The stream whose last line on a terminal is incomplete.
-    open_line: Option<Channel>,
+/// The [`Console`] that prints task output to stdout and stderr.
+pub(super) struct StdioConsole {
+    stdout: OutputStream,
+    stderr: OutputStream,
+    renderer: RendererHandle,
+    /// The channel whose last write to the terminal did not end with a newline.
+    unterminated_line: Option<CaptureChannel>,
 }
 
-impl Streams {
-    pub(super) fn new(stage: Stage) -> io::Result<Self> {
-        let stdout = Stream::new(io::stdout().as_fd())?;
-        let stderr = Stream::new(io::stderr().as_fd())?;
-        Ok(Self { stdout, stderr, stage, open_line: None })
+impl StdioConsole {
+    pub(super) fn new(renderer: RendererHandle) -> io::Result<Self> {
+        let stdout = OutputStream::new(io::stdout().as_fd())?;
+        let stderr = OutputStream::new(io::stderr().as_fd())?;
+        Ok(Self { stdout, stderr, renderer, unterminated_line: None })
     }
 
-    fn stream(&self, channel: Channel) -> &Stream {
-        if channel == Channel::Stdout { &self.stdout } else { &self.stderr }
+    fn stream(&self, channel: CaptureChannel) -> &OutputStream {
+        if channel == CaptureChannel::Stdout { &self.stdout } else { &self.stderr }
     }
 
     /// Writes to a terminal that also shows progress.
-    fn write_beside_progress(&mut self, channel: Channel, bytes: &[u8]) -> io::Result<usize> {
+    fn write_above_progress(&mut self, channel: CaptureChannel, bytes: &[u8]) -> io::Result<usize> {
         let mut terminal = self.stream(channel).file.try_clone()?;
-        let copy = bytes.to_vec();
-        self.open_line = (!bytes.ends_with(b"\n")).then_some(channel);
-        self.stage.write(move || terminal.write_all(&copy)).unwrap_or(Ok(())).map(|()| bytes.len())
+        let buffer = bytes.to_vec();
+        self.unterminated_line = (!bytes.ends_with(b"\n")).then_some(channel);
+        self.renderer.write_exclusive(move || terminal.write_all(&buffer)).unwrap_or(Ok(())).map(|()| bytes.len())
     }
 }
 
-impl Console for Streams {
-    fn write(&mut self, channel: Channel, bytes: &[u8]) -> io::Result<usize> {
+impl Console for StdioConsole {
+    fn write(&mut self, channel: CaptureChannel, bytes: &[u8]) -> io::Result<usize> {
         let stream = self.stream(channel);
-        let written = match (stream.kind, self.stderr.kind) {
-            (Kind::Terminal, Kind::Terminal) if stream.is_writable(Duration::ZERO) => {
-                self.write_beside_progress(channel, bytes)
+        let result = match (stream.kind, self.stderr.kind) {
+            (OutputStreamKind::Terminal, OutputStreamKind::Terminal) if stream.is_writable(Duration::ZERO) => {
+                self.write_above_progress(channel, bytes)
             }
-            (Kind::Terminal, Kind::Terminal) => Err(io::ErrorKind::WouldBlock.into()),
+            (OutputStreamKind::Terminal, OutputStreamKind::Terminal) => Err(io::ErrorKind::WouldBlock.into()),
             _ if background::is_ahead_of_viewer(channel, &stream.file) => Err(io::ErrorKind::WouldBlock.into()),
             _ => stream.write(bytes),
         };
-        outcome(channel, written, bytes.len())
+        map_write_error(channel, result, bytes.len())
     }
 
-    fn wait(&mut self, channel: Channel) -> BoxFuture<'static, ()> {
+    fn wait_writable(&mut self, channel: CaptureChannel) -> BoxFuture<'static, ()> {
         match self.stream(channel) {
-            Stream { kind: Kind::File, .. } => std::thread::sleep(WAIT_TIMEOUT),
-            stream => stream.wait(),
+            OutputStream { kind: OutputStreamKind::File, .. } => std::thread::sleep(WAIT_TIMEOUT),
+            stream => stream.wait_writable(),
         }
         Box::pin(async {})
     }
 
-    fn send_file(&mut self, channel: Channel, file: &File, offset: u64, bytes: usize) -> Option<io::Result<usize>> {
-        let stream = Some(self.stream(channel)).filter(|stream| stream.kind == Kind::OwnPipe)?;
-        // Some versions of Linux block on a full pipe although it is nonblocking.
+    fn send_file(
+        &mut self,
+        channel: CaptureChannel,
+        file: &File,
+        offset: u64,
+        max_bytes: usize,
+    ) -> Option<io::Result<usize>> {
+        let stream = Some(self.stream(channel)).filter(|stream| stream.kind == OutputStreamKind::ReopenedPipe)?;
+        // Some Linux versions block when sending a file to a full pipe, even if the pipe is nonblocking.
         if !stream.is_writable(Duration::ZERO) {
             return Some(Err(io::ErrorKind::WouldBlock.into()));
         }
-        send_to_pipe(file, offset, &stream.file, bytes).map(|sent| outcome(channel, sent, bytes))
+        send_to_pipe(file, offset, &stream.file, max_bytes).map(|result| map_write_error(channel, result, max_bytes))
     }
 
-    /// Ends an incomplete line, over which the progress would be drawn.
+    /// Terminates an incomplete line, which the progress bars would otherwise overwrite.
     fn end_result(&mut self) -> io::Result<()> {
-        self.open_line.map_or(Ok(()), |channel| self.write_beside_progress(channel, b"\n").map(drop))
+        self.unterminated_line.map_or(Ok(()), |channel| self.write_above_progress(channel, b"\n").map(drop))
     }
 
-    fn warn_of_repetition(&mut self) {
-        self.stage.say(REPETITION_WARNING);
+    fn warn_possible_duplicate(&mut self) {
+        self.renderer.print_line(REPEATED_OUTPUT_WARNING);
     }
 }
 
-/// Names stdout in an error, and ignores that nobody reads stderr.
-fn outcome(channel: Channel, written: io::Result<usize>, length: usize) -> io::Result<usize> {
-    written.or_else(|error| match (channel, error.kind()) {
-        (Channel::Stderr, io::ErrorKind::BrokenPipe) => Ok(length),
-        (Channel::Stderr, _) | (_, io::ErrorKind::BrokenPipe | io::ErrorKind::WouldBlock) => Err(error),
+/// Treats a broken pipe on stderr as a successful write, and prefixes unexpected stdout errors with `stdout:`.
+fn map_write_error(channel: CaptureChannel, result: io::Result<usize>, length: usize) -> io::Result<usize> {
+    result.or_else(|error| match (channel, error.kind()) {
+        (CaptureChannel::Stderr, io::ErrorKind::BrokenPipe) => Ok(length),
+        (CaptureChannel::Stderr, _) | (_, io::ErrorKind::BrokenPipe | io::ErrorKind::WouldBlock) => Err(error),
         (_, kind) => Err(io::Error::new(kind, format!("stdout: {error}"))),
     })
 }
@@ -169,35 +179,42 @@ mod tests {
 
     use super::*;
 
-    fn assert_counts_until_full(stream: Stream, mut reader: impl Read) {
-        let written: usize = std::iter::from_fn(|| stream.write(&[7; 50_001]).ok()).sum();
+    fn assert_fills_without_blocking(stream: OutputStream, mut reader: impl Read) {
+        let written_bytes: usize = std::iter::from_fn(|| stream.write(&[7; 50_001]).ok()).sum();
         assert_eq!(stream.write(&[7; 50_001]).unwrap_err().kind(), io::ErrorKind::WouldBlock);
         drop(stream);
-        assert_eq!(reader.read_to_end(&mut Vec::new()).unwrap(), written);
+        assert_eq!(reader.read_to_end(&mut Vec::new()).unwrap(), written_bytes);
     }
 
     #[test]
-    fn a_pipe_that_nobody_reads_never_blocks_and_counts_what_it_took() {
+    fn full_pipe_never_blocks_and_reports_bytes_written() {
         let (reader, writer) = io::pipe().unwrap();
-        let stream = Stream::new(writer.as_fd()).unwrap();
+        let stream = OutputStream::new(writer.as_fd()).unwrap();
         assert!(!rustix::fs::fcntl_getfl(writer).unwrap().contains(rustix::fs::OFlags::NONBLOCK));
-        assert_counts_until_full(stream, reader);
+        assert_fills_without_blocking(stream, reader);
         let (reader, writer) = io::pipe().unwrap();
-        assert_counts_until_full(Stream { file: OwnedFd::from(writer).into(), kind: Kind::SharedPipe }, reader);
+        assert_fills_without_blocking(
+            OutputStream { file: OwnedFd::from(writer).into(), kind: OutputStreamKind::SharedPipe },
+            reader,
+        );
     }
 
     #[test]
     #[cfg(target_os = "linux")]
-    fn a_socket_that_nobody_reads_never_blocks_and_counts_what_it_took() {
+    fn full_socket_never_blocks_and_reports_bytes_written() {
         let (reader, writer) = std::os::unix::net::UnixStream::pair().unwrap();
-        let stream = Stream::new(writer.as_fd()).unwrap();
+        let stream = OutputStream::new(writer.as_fd()).unwrap();
         drop(writer);
-        assert_counts_until_full(stream, reader);
+        assert_fills_without_blocking(stream, reader);
     }
 
     #[test]
-    fn a_closed_stderr_is_no_reason_to_stop() {
-        let closed = |channel| outcome(channel, Err(io::ErrorKind::BrokenPipe.into()), 5).map_err(|error| error.kind());
-        assert_eq!([Channel::Stderr, Channel::Stdout].map(closed), [Ok(5), Err(io::ErrorKind::BrokenPipe)]);
+    fn broken_pipe_is_ignored_only_on_stderr() {
+        let write_to_closed_pipe =
+            |channel| map_write_error(channel, Err(io::ErrorKind::BrokenPipe.into()), 5).map_err(|error| error.kind());
+        assert_eq!(
+            [CaptureChannel::Stderr, CaptureChannel::Stdout].map(write_to_closed_pipe),
+            [Ok(5), Err(io::ErrorKind::BrokenPipe)]
+        );
     }
 }

@@ -1,250 +1,270 @@
-//! Progress on a terminal: one line for the whole and one for each host, as far as they fit. Owned and drawn by one
-//! thread.
+//! Progress bars for a terminal: one bar for the batch, and one line for each host that fits.
 
 use std::io::Write;
 use std::time::{Duration, Instant};
 
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
-use kernels::Piece;
-use kernels::picture::Size;
-use titan_config::text::{columns, printable};
+use kernels::PreviewPatch;
+use kernels::raster::Size;
+use titan_config::text::{display_width, printable};
 use titan_engine::tally::HostTally;
 
-use super::canvas::{Canvas, Room};
-use super::screen::{Screen, View};
-use crate::tell::to_stderr;
+use super::preview::{PreviewArea, PreviewCanvas};
+use super::renderer::{ProgressSnapshot, Renderer};
+use crate::stdio::print_stderr;
 
-/// Time before the first bar is drawn: short batches show no bars.
-const PATIENCE: Duration = Duration::from_millis(500);
-/// Most draws in a second.
-const RATE_HZ: u8 = 10;
-/// Lines that are left for other things beside a small picture and the lines of hosts.
-const BESIDE_PICTURE: usize = 6;
-/// Widest column for names of hosts.
+/// Delay before the bars are first drawn, so that short batches show none.
+const FIRST_DRAW_DELAY: Duration = Duration::from_millis(500);
+/// Maximum number of redraws per second.
+const REFRESH_RATE_HZ: u8 = 10;
+/// Terminal lines that are reserved for output other than the preview and the host lines.
+const RESERVED_LINES: usize = 6;
+/// Maximum width of the host name column.
 const MAX_NAME_COLUMNS: usize = 24;
 
-pub(crate) struct Bars {
-    all: MultiProgress,
-    whole: ProgressBar,
-    hosts: Vec<ProgressBar>,
-    /// Number of host lines for which the terminal has room.
-    max_hosts: usize,
-    /// Lines of a small picture above the bars, as soon as there is one.
-    picture: Option<(Canvas, Vec<ProgressBar>)>,
-    room: Option<Room>,
-    begun: Instant,
-    drawn: bool,
-    cleared: bool,
+pub(crate) struct BarRenderer {
+    multi_progress: MultiProgress,
+    total_bar: ProgressBar,
+    host_bars: Vec<ProgressBar>,
+    /// Maximum number of host lines that fit in the terminal.
+    max_host_lines: usize,
+    /// The preview image and the lines that show it above the bars. `None` until the first patch arrives.
+    preview: Option<(PreviewCanvas, Vec<ProgressBar>)>,
+    preview_area: Option<PreviewArea>,
+    started_at: Instant,
+    has_drawn: bool,
+    is_finished: bool,
 }
 
-impl Bars {
-    pub(crate) fn new(title: &str, hosts: usize, room: Option<Room>) -> Self {
-        Self { room, ..Self::on(ProgressDrawTarget::stderr_with_hz(RATE_HZ), terminal_lines(), title, hosts) }
-    }
-
-    fn on(target: ProgressDrawTarget, lines: usize, title: &str, hosts: usize) -> Self {
-        let all = MultiProgress::with_draw_target(target);
-        let template = format!("{title} {{bar:30.cyan/blue}} {{wide_msg}}");
-        let style = ProgressStyle::with_template(&template).expect("the template is fixed");
-        let whole = ProgressBar::hidden().with_style(style.progress_chars("━╸─"));
-        let line = ProgressStyle::with_template("{wide_msg}").expect("the template is fixed");
-        // Two lines are needed: one for the whole, and one that is left free for the cursor.
-        let room = lines.saturating_sub(2).max(1);
-        let shown = if hosts > room { room - 1 } else { hosts };
-        let more = usize::from(shown < hosts);
-        let hosts = (0..shown + more).map(|_| ProgressBar::hidden().with_style(line.clone())).collect();
+impl BarRenderer {
+    pub(crate) fn new(title: &str, host_count: usize, preview_area: Option<PreviewArea>) -> Self {
         Self {
-            all,
-            whole,
-            hosts,
-            max_hosts: room,
-            picture: None,
-            room: None,
-            begun: Instant::now(),
-            drawn: false,
-            cleared: false,
+            preview_area,
+            ..Self::with_target(
+                ProgressDrawTarget::stderr_with_hz(REFRESH_RATE_HZ),
+                terminal_height(),
+                title,
+                host_count,
+            )
         }
     }
 
-    /// True if bars are on the terminal now.
-    fn has_bars(&self) -> bool {
-        self.drawn && !self.cleared && !self.all.is_hidden()
+    fn with_target(target: ProgressDrawTarget, terminal_lines: usize, title: &str, host_count: usize) -> Self {
+        let multi_progress = MultiProgress::with_draw_target(target);
+        let template = format!("{title} {{bar:30.cyan/blue}} {{wide_msg}}");
+        let style = ProgressStyle::with_template(&template).expect("the template is valid");
+        let total_bar = ProgressBar::hidden().with_style(style.progress_chars("━╸─"));
+        let host_style = ProgressStyle::with_template("{wide_msg}").expect("the template is valid");
+        // Reserve one line for the total bar and one for the cursor.
+        let max_host_lines = terminal_lines.saturating_sub(2).max(1);
+        let listed_hosts = if host_count > max_host_lines { max_host_lines - 1 } else { host_count };
+        let overflow_lines = usize::from(listed_hosts < host_count);
+        let host_bars =
+            (0..listed_hosts + overflow_lines).map(|_| ProgressBar::hidden().with_style(host_style.clone())).collect();
+        Self {
+            multi_progress,
+            total_bar,
+            host_bars,
+            max_host_lines,
+            preview: None,
+            preview_area: None,
+            started_at: Instant::now(),
+            has_drawn: false,
+            is_finished: false,
+        }
     }
 
-    fn draw_first(&mut self) {
-        self.drawn = true;
-        for line in self.picture.iter_mut().flat_map(|(_, lines)| lines) {
-            *line = self.all.add(line.clone());
-            // A line is drawn only when it is updated, and the next tile may take long.
+    /// Returns `true` if the bars are currently on the terminal.
+    fn is_visible(&self) -> bool {
+        self.has_drawn && !self.is_finished && !self.multi_progress.is_hidden()
+    }
+
+    fn start_drawing(&mut self) {
+        self.has_drawn = true;
+        for line in self.preview.iter_mut().flat_map(|(_, lines)| lines) {
+            *line = self.multi_progress.add(line.clone());
+            // indicatif draws a line only when it is updated, and the next tile may take a long time.
             line.tick();
         }
-        self.whole = self.all.add(self.whole.clone());
-        for bar in &mut self.hosts {
-            *bar = self.all.add(bar.clone());
+        self.total_bar = self.multi_progress.add(self.total_bar.clone());
+        for bar in &mut self.host_bars {
+            *bar = self.multi_progress.add(bar.clone());
         }
     }
 }
 
-impl Screen for Bars {
-    fn say(&mut self, line: &str) {
-        self.all.set_move_cursor(false);
-        if !self.has_bars() || self.all.println(line).is_err() {
-            to_stderr(line);
+impl Renderer for BarRenderer {
+    fn print_line(&mut self, line: &str) {
+        self.multi_progress.set_move_cursor(false);
+        if !self.is_visible() || self.multi_progress.println(line).is_err() {
+            print_stderr(line);
         }
     }
 
-    fn show(&mut self, piece: &Piece) {
-        let Some(room) = self.room else { return };
-        let is_first = self.picture.is_none();
-        let (canvas, lines) = self.picture.get_or_insert_with(|| {
-            let canvas = Canvas::new(room, Size::new(piece.whole.0, piece.whole.1));
-            let style = ProgressStyle::with_template("{msg}").expect("the template is fixed");
-            let lines = (0..canvas.lines().count()).map(|_| ProgressBar::hidden().with_style(style.clone()));
+    fn show_preview(&mut self, patch: &PreviewPatch) {
+        let Some(area) = self.preview_area else { return };
+        let is_first_patch = self.preview.is_none();
+        let (canvas, lines) = self.preview.get_or_insert_with(|| {
+            let canvas = PreviewCanvas::new(area, Size::new(patch.preview_size.0, patch.preview_size.1));
+            let style = ProgressStyle::with_template("{msg}").expect("the template is valid");
+            let lines = (0..canvas.render_lines().count()).map(|_| ProgressBar::hidden().with_style(style.clone()));
             let lines = lines.collect();
             (canvas, lines)
         });
-        canvas.add(piece);
-        if is_first && self.drawn {
-            for (place, line) in lines.iter_mut().enumerate() {
-                *line = self.all.insert(place, line.clone());
+        canvas.add_patch(patch);
+        if is_first_patch && self.has_drawn {
+            for (index, line) in lines.iter_mut().enumerate() {
+                *line = self.multi_progress.insert(index, line.clone());
             }
         }
-        lines.iter().zip(canvas.lines()).for_each(|(line, text)| line.set_message(text));
+        lines.iter().zip(canvas.render_lines()).for_each(|(line, text)| line.set_message(text));
     }
 
-    fn interrupted(&mut self) {
-        if self.drawn {
-            // The bars' last line is filled to its end, so the terminal's own ^C stands on a line that the bars know
-            // nothing of: take it away.
+    fn on_interrupt(&mut self) {
+        if self.has_drawn {
+            // The last bar fills its line, so the terminal echoes `^C` on a new line that indicatif does not track.
+            // Erase that line and move the cursor back up.
             let _ = write!(std::io::stderr(), "\r\x1b[K\x1b[A");
         }
     }
 
-    fn make_room(&mut self) {
-        self.all.set_move_cursor(false);
-        if self.has_bars() {
-            // `suspend` isn't used: it panics when the terminal is gone.
-            let _ = self.all.clear();
+    fn erase(&mut self) {
+        self.multi_progress.set_move_cursor(false);
+        if self.is_visible() {
+            // Avoid `MultiProgress::suspend`, which panics if the terminal has been closed.
+            let _ = self.multi_progress.clear();
         }
     }
 
     fn set_hidden(&mut self, is_hidden: bool) {
-        self.make_room();
-        let target = if is_hidden { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr_with_hz(RATE_HZ) };
-        self.all.set_draw_target(target);
+        self.erase();
+        let target =
+            if is_hidden { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr_with_hz(REFRESH_RATE_HZ) };
+        self.multi_progress.set_draw_target(target);
     }
 
-    fn tick(&mut self, view: &View) {
-        if self.cleared || self.begun.elapsed() < PATIENCE {
+    fn tick(&mut self, snapshot: &ProgressSnapshot) {
+        if self.is_finished || self.started_at.elapsed() < FIRST_DRAW_DELAY {
             return;
         }
-        if !self.drawn {
-            self.draw_first();
+        if !self.has_drawn {
+            self.start_drawing();
         }
-        // Lines that are filled to their ends needn't be cleared before they are drawn again, which flickers.
-        self.all.set_move_cursor(self.picture.is_some());
-        let View { whereabouts, counts, hosts } = view;
+        // Clearing the preview before each redraw would flicker. The lines are padded, so overwriting them is enough.
+        self.multi_progress.set_move_cursor(self.preview.is_some());
+        let ProgressSnapshot { status_line, counts, hosts } = snapshot;
         match counts.is_growing {
-            true => self.whole.unset_length(),
-            false => self.whole.set_length(counts.total),
+            true => self.total_bar.unset_length(),
+            false => self.total_bar.set_length(counts.total),
         }
-        self.whole.set_position(counts.completed + counts.failed);
-        self.whole.set_message(whereabouts.clone());
-        let width = hosts.iter().map(|host| columns(&printable(&host.name))).max().unwrap_or(0);
+        self.total_bar.set_position(counts.completed + counts.failed);
+        self.total_bar.set_message(status_line.clone());
+        let name_width = hosts.iter().map(|host| display_width(&printable(&host.name))).max().unwrap_or(0);
         // Hosts may be added while the batch runs.
-        while let Some(last) = self.hosts.last().filter(|_| self.hosts.len() < hosts.len().min(self.max_hosts)) {
-            self.hosts.push(self.all.add(ProgressBar::hidden().with_style(last.style())));
+        while let Some(last) =
+            self.host_bars.last().filter(|_| self.host_bars.len() < hosts.len().min(self.max_host_lines))
+        {
+            self.host_bars.push(self.multi_progress.add(ProgressBar::hidden().with_style(last.style())));
         }
-        let cut = hosts.len() > self.hosts.len();
-        for (number, bar) in self.hosts.iter().enumerate() {
-            let is_last = number + 1 == self.hosts.len();
-            bar.set_message(match cut && is_last {
-                true => rest_line(&hosts[number..]),
-                false => host_line(&hosts[number], width.min(MAX_NAME_COLUMNS)),
+        let has_overflow = hosts.len() > self.host_bars.len();
+        for (index, bar) in self.host_bars.iter().enumerate() {
+            let is_last = index + 1 == self.host_bars.len();
+            bar.set_message(match has_overflow && is_last {
+                true => format_overflow_line(&hosts[index..]),
+                false => format_host_line(&hosts[index], name_width.min(MAX_NAME_COLUMNS)),
             });
         }
     }
 
-    fn clear(&mut self) {
-        self.all.set_move_cursor(false);
-        let picture = self.picture.take();
-        let lines = picture.iter().flat_map(|(_, lines)| lines);
-        for bar in self.hosts.iter().chain([&self.whole]).chain(lines) {
+    fn finish(&mut self) {
+        self.multi_progress.set_move_cursor(false);
+        let preview = self.preview.take();
+        let lines = preview.iter().flat_map(|(_, lines)| lines);
+        for bar in self.host_bars.iter().chain([&self.total_bar]).chain(lines) {
             bar.finish_and_clear();
         }
-        let _ = self.all.clear();
-        self.cleared = true;
-        // A picture that is complete stays.
-        if let Some(whole) = picture.filter(|_| self.drawn).and_then(|(canvas, _)| canvas.whole()) {
-            to_stderr(&whole);
+        let _ = self.multi_progress.clear();
+        self.is_finished = true;
+        // Leave a complete image on the terminal.
+        if let Some(image) = preview.filter(|_| self.has_drawn).and_then(|(canvas, _)| canvas.render_final()) {
+            print_stderr(&image);
         }
     }
 }
 
-fn host_line(host: &HostTally, width: usize) -> String {
+fn format_host_line(host: &HostTally, name_width: usize) -> String {
     let name: String = printable(&host.name).chars().take(MAX_NAME_COLUMNS).collect();
-    let mut line =
-        format!("  {name:width$}  {:12} {:3} running  {:5} done", host.display_word(), host.running, host.done);
-    if let (Some((reason, _)), false) = (&host.trouble, host.is_well()) {
+    let mut line = format!(
+        "  {name:name_width$}  {:12} {:3} running  {:5} done",
+        host.display_state_name(),
+        host.running,
+        host.completed
+    );
+    if let (Some((reason, _)), false) = (&host.last_error, host.is_available()) {
         line.push_str("  ");
         line.push_str(&printable(reason));
     }
     line
 }
 
-fn rest_line(hosts: &[HostTally]) -> String {
+fn format_overflow_line(hosts: &[HostTally]) -> String {
     let running: u64 = hosts.iter().map(|host| host.running).sum();
-    let done: u64 = hosts.iter().map(|host| host.done).sum();
-    format!("  and {} more hosts  {running} running  {done} done", hosts.len())
+    let completed: u64 = hosts.iter().map(|host| host.completed).sum();
+    format!("  and {} more hosts  {running} running  {completed} done", hosts.len())
 }
 
-/// Returns the room for a small picture above the bars for so many hosts.
-pub(super) fn room_for_picture(hosts: usize) -> Option<Room> {
+/// Returns the terminal area that remains for a preview above the bars, or `None` if no preview can be shown.
+pub(super) fn available_preview_area(host_count: usize) -> Option<PreviewArea> {
     let size = rustix::termios::tcgetwinsize(std::io::stderr()).ok()?;
-    let lines = usize::from(size.ws_row).checked_sub(hosts + BESIDE_PICTURE)?;
-    Room::in_terminal(size.ws_col.into(), lines as u32, |name| std::env::var(name).unwrap_or_default())
+    let lines = usize::from(size.ws_row).checked_sub(host_count + RESERVED_LINES)?;
+    PreviewArea::detect(size.ws_col.into(), lines as u32, |name| std::env::var(name).unwrap_or_default())
 }
 
-/// Returns the number of lines of the terminal; a screenful if it doesn't tell.
-fn terminal_lines() -> usize {
+/// Returns the height of the terminal in lines, or 24 if it is unknown.
+fn terminal_height() -> usize {
     rustix::termios::tcgetwinsize(std::io::stderr()).map_or(24, |size| usize::from(size.ws_row.max(4)))
 }
 
 #[cfg(test)]
 mod tests {
     use indicatif::InMemoryTerm;
-    use titan_manager::Counts;
+    use titan_manager::TaskCounts;
 
     use super::*;
-    use crate::progress::whereabouts;
-    use titan_engine::tally::Tally;
+    use crate::progress::format_status_line;
+    use titan_engine::tally::BatchTally;
 
-    fn shown(hosts: usize, lines: u16) -> String {
-        let term = InMemoryTerm::new(lines, 70);
-        let tally = Tally::new((0..hosts).map(|number| format!("host{number}")));
+    fn render(host_count: usize, terminal_lines: u16) -> String {
+        let term = InMemoryTerm::new(terminal_lines, 70);
+        let tally = BatchTally::new((0..host_count).map(|index| format!("host{index}")));
         let target = ProgressDrawTarget::term_like_with_hz(Box::new(term.clone()), 255);
-        let mut bars = Bars::on(target, usize::from(lines), "mandelbrot", hosts);
-        bars.begun = Instant::now().checked_sub(PATIENCE).unwrap();
-        let counts = Counts { total: 16, completed: 4, running: 2, ..Counts::default() };
-        let view = View { whereabouts: whereabouts(&tally, &counts), counts, hosts: tally.hosts };
+        let mut renderer = BarRenderer::with_target(target, usize::from(terminal_lines), "mandelbrot", host_count);
+        renderer.started_at = Instant::now().checked_sub(FIRST_DRAW_DELAY).unwrap();
+        let counts = TaskCounts { total: 16, completed: 4, running: 2, ..TaskCounts::default() };
+        let snapshot =
+            ProgressSnapshot { status_line: format_status_line(&tally, &counts), counts, hosts: tally.hosts };
         for _ in 0..3 {
-            bars.tick(&view);
-            bars.whole.tick();
+            renderer.tick(&snapshot);
+            renderer.total_bar.tick();
         }
         term.contents()
     }
 
     #[test]
-    fn there_is_one_line_for_the_whole_and_one_for_each_host() {
-        let screen = shown(2, 24);
+    fn draws_total_bar_and_one_line_per_host() {
+        let host_count = 2;
+        let terminal_lines = 24;
+        let screen = render(host_count, terminal_lines);
         assert_eq!(screen.lines().count(), 3, "{screen}");
         assert!(screen.starts_with("mandelbrot ━") && screen.contains("4/16"), "{screen}");
         assert!(screen.contains("  host1  starting       0 running      0 done"), "{screen}");
     }
 
     #[test]
-    fn hosts_beyond_the_terminals_height_share_a_line() {
-        let screen = shown(50, 10);
+    fn hosts_that_do_not_fit_share_one_line() {
+        let host_count = 50;
+        let terminal_lines = 10;
+        let screen = render(host_count, terminal_lines);
         assert!(screen.lines().count() <= 9, "{screen}");
         assert!(screen.contains("and 43 more hosts"), "{screen}");
     }

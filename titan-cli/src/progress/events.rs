@@ -1,83 +1,87 @@
-//! Progress as JSON: an object on stderr for each thing that happens, with the names that docs/reference/json.md gives.
+//! `--progress json`: formats each event as one line of JSON, as specified in `docs/reference/json.md`.
 
 use serde_json::json;
 use titan_engine::driver::notification::Notification;
-use titan_engine::json::line;
-use titan_engine::tally::Tally;
-use titan_manager::{HostId, Lifecycle, Report};
+use titan_engine::json::format_line;
+use titan_engine::tally::BatchTally;
+use titan_manager::{HostId, ManagerReport, TaskLifecycle};
 use titan_proto::id::TaskId;
 
-/// Makes an event of a line for people.
-pub(super) fn message(text: &str) -> String {
-    line("message", json!({ "text": text }))
+/// Wraps a human-readable message in a JSON event.
+pub(super) fn format_message(text: &str) -> String {
+    format_line("message", json!({ "text": text }))
 }
 
-/// Makes an event of a note. Returns `None` if there is none for it.
-pub(super) fn event(note: &Notification, tally: &Tally) -> Option<String> {
-    let of_host = |host: &HostId, reason: Option<&str>| {
-        let state = tally.hosts[host.0 as usize].word();
-        Some(line("host", json!({ "host": tally.name(*host), "state": state, "reason": reason })))
+/// Formats a notification as a JSON event. Returns `None` if it has no corresponding event.
+pub(super) fn format_notification(notification: &Notification, tally: &BatchTally) -> Option<String> {
+    let host_event = |host: &HostId, reason: Option<&str>| {
+        let state = tally.hosts[host.0 as usize].state_name();
+        Some(format_line("host", json!({ "host": tally.host_name(*host), "state": state, "reason": reason })))
     };
-    let of_task = |task: &TaskId, state: &str, host: Option<&HostId>, seconds: Option<f64>, reason: Option<&str>| {
+    let task_event = |task: &TaskId, state: &str, host: Option<&HostId>, seconds: Option<f64>, reason: Option<&str>| {
         let job = task.job.0;
         let task = task.index;
-        let host = host.map(|host| tally.name(*host));
+        let host = host.map(|host| tally.host_name(*host));
         let body = json!({
             "job": job, "task": task, "state": state, "host": host, "seconds": seconds, "reason": reason,
         });
-        Some(line("task", body))
+        Some(format_line("task", body))
     };
-    match note {
-        Notification::Joined { host, .. } | Notification::Back { host } | Notification::Unneeded { host } => {
-            of_host(host, None)
+    match notification {
+        Notification::HostJoined { host, .. }
+        | Notification::Reconnected { host }
+        | Notification::HostUnneeded { host } => host_event(host, None),
+        Notification::AllocationQueued { host, reason } => host_event(host, Some(reason)),
+        Notification::LaunchFailed { host, error } | Notification::HostDown { host, error } => {
+            host_event(host, Some(&error.reason))
         }
-        Notification::Queued { host, reason } => of_host(host, Some(reason)),
-        Notification::Trouble { host, error } | Notification::Down { host, error } => {
-            of_host(host, Some(&error.reason))
+        Notification::SessionLost { host, reason } | Notification::Disconnected { host, reason } => {
+            host_event(host, Some(reason))
         }
-        Notification::Lost { host, reason } | Notification::Away { host, reason } => of_host(host, Some(reason)),
         Notification::Manager(report) => match report {
-            Report::Quarantined { host, reason, .. } => of_host(host, Some(reason)),
-            Report::Released { host, .. }
-            | Report::Unhealthy { host, .. }
-            | Report::HealthyAgain { host }
-            | Report::TooSmall { host, .. } => of_host(host, None),
-            Report::Started { task, host, .. } | Report::Adopted { task, host, .. } => {
-                of_task(task, "RUNNING", Some(host), None, None)
+            ManagerReport::Quarantined { host, reason, .. } => host_event(host, Some(reason)),
+            ManagerReport::QuarantineLifted { host, .. }
+            | ManagerReport::Unhealthy { host, .. }
+            | ManagerReport::HealthyAgain { host }
+            | ManagerReport::InsufficientMemory { host, .. } => host_event(host, None),
+            ManagerReport::Started { task, host, .. } | ManagerReport::Adopted { task, host, .. } => {
+                task_event(task, "RUNNING", Some(host), None, None)
             }
-            Report::Completed { task, host, compute, .. } => {
-                of_task(task, "COMPLETED", Some(host), Some(compute.as_secs_f64()), None)
+            ManagerReport::Completed { task, host, run_time, .. } => {
+                task_event(task, "COMPLETED", Some(host), Some(run_time.as_secs_f64()), None)
             }
-            Report::Ready { task, host, endpoint, .. } => {
+            ManagerReport::ReplicaReady { task, host, endpoint, .. } => {
                 let job = task.job.0;
                 let index = task.index;
-                let host = tally.name(*host);
-                let at = endpoint.to_string();
-                Some(line("service", json!({ "job": job, "task": index, "host": host, "ready_at": at })))
+                let host = tally.host_name(*host);
+                let address = endpoint.to_string();
+                Some(format_line("service", json!({ "job": job, "task": index, "host": host, "ready_at": address })))
             }
-            Report::AttemptFailed { task, host, reason, .. } => {
-                of_task(task, "PENDING", Some(host), None, Some(reason))
+            ManagerReport::AttemptFailed { task, host, reason, .. } => {
+                task_event(task, "PENDING", Some(host), None, Some(reason))
             }
-            Report::Requeued { task, host, .. } => of_task(task, "PENDING", Some(host), None, None),
+            ManagerReport::Requeued { task, host, .. } => task_event(task, "PENDING", Some(host), None, None),
             _ => None,
         },
-        Notification::Missed(end) if end.state == Lifecycle::Failed => {
-            of_task(&end.task, "FAILED", None, None, end.reason.as_deref())
+        Notification::TaskNotCompleted(outcome) if outcome.state == TaskLifecycle::Failed => {
+            task_event(&outcome.task, "FAILED", None, None, outcome.reason.as_deref())
         }
-        // No event has told of a task that was never tried, so none tells of its end.
-        Notification::Missed(end) if end.attempts == 0 => None,
-        Notification::Missed(end) => of_task(&end.task, "CANCELLED", None, None, end.reason.as_deref()),
-        Notification::Moved { .. }
+        // A task that never started has had no events, so its cancellation is omitted too.
+        Notification::TaskNotCompleted(outcome) if outcome.attempt_count == 0 => None,
+        Notification::TaskNotCompleted(outcome) => {
+            task_event(&outcome.task, "CANCELLED", None, None, outcome.reason.as_deref())
+        }
+        Notification::BytesTransferred { .. }
         | Notification::HostAdded { .. }
         | Notification::Stopping(_)
         | Notification::Cancelling
         | Notification::ManagersUnreachable { .. }
-        | Notification::UpToDate
+        | Notification::DownloadCaughtUp
         | Notification::Blocked { .. }
-        | Notification::NoMoreTasks { .. }
-        | Notification::Left { .. }
+        | Notification::FeedFailed { .. }
+        | Notification::StrayProcesses { .. }
         | Notification::CheckpointSaved { .. }
-        | Notification::Remark { .. }
-        | Notification::Said { .. } => None,
+        | Notification::HostWarning { .. }
+        | Notification::ProtocolMessage { .. } => None,
     }
 }

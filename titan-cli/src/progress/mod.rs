@@ -1,382 +1,406 @@
-//! Shows a batch to people while it runs and when it has ended. Consumes notes; decides nothing.
+//! Displays the progress of a batch, based on notifications from the engine.
 //!
-//! # Layout
-//! - this file: chooses the way of showing, and makes the lines that every way shows at once; [`reports`]: those for the
-//!   manager's reports.
-//! - [`canvas`]: a small picture above the bars; [`graphics`]: the same on terminals that show pictures.
-//! - [`bars`], [`plain`], [`events`]: the ways of showing; `screen`: the thread that they write on.
-//! - [`prompts`]: pauses the display while ssh prompts.
-//! - [`examples`]: an example of each kind of failure.
-//! - [`summary`]: the lines at the end.
-//! - [`watched`]: bars for a batch that another titan runs.
+//! This module selects a renderer and formats notifications as messages.
+//!
+//! - [`renderer`] defines the renderer trait and its thread. [`bars`] and [`plain`] implement the trait.
+//! - [`events`] formats notifications as JSON, and [`manager_reports`] formats the manager's reports as text.
+//! - [`preview`] and [`graphics`] draw a live preview of a kernel's image.
+//! - [`prompts`] pauses the display during SSH prompts.
+//! - [`failure_examples`] and [`summary`] produce the summary at the end of a batch.
+//! - [`attached`] shows progress bars for a batch that another process runs.
 
+mod attached;
 mod bars;
-mod canvas;
 mod events;
-pub(crate) mod examples;
+pub(crate) mod failure_examples;
 mod graphics;
+mod manager_reports;
 mod plain;
+mod preview;
 pub(crate) mod prompts;
-mod reports;
-mod screen;
+mod renderer;
 pub(crate) mod summary;
-mod watched;
 
 use std::io::{self, IsTerminal};
 use std::time::Instant;
 
 use titan_collections::{SortedMap, SortedSet};
-use titan_config::text::{cut, printable};
+use titan_config::text::{printable, truncate_chars};
 use titan_config::units::{human_duration, human_size};
-use titan_engine::driver::Observer;
+use titan_engine::driver::BatchObserver;
 use titan_engine::driver::notification::Notification;
-use titan_lifecycle::Monitor;
-use titan_manager::{Counts, HostId, Lifecycle, Manager, Report, TaskEnd};
+use titan_lifecycle::BatchMonitor;
+use titan_manager::{HostId, Manager, ManagerReport, TaskCounts, TaskLifecycle, TaskOutcome};
 use titan_proto::id::{JobId, TaskId};
-use titan_spec::batch::{Batch, Kind, ProgressMode};
-use titan_store::ending::Ending;
+use titan_spec::batch::{Batch, BatchKind, ProgressMode};
+use titan_store::shutdown::ShutdownReason;
 
 use crate::background;
-pub(crate) use canvas::Room;
-use examples::Examples;
-pub(crate) use reports::describe_control;
-pub(crate) use screen::Stage;
-use screen::{Screen, View};
-use titan_engine::tally::live::{describe_gpu_wait, describe_idle_hosts};
-use titan_engine::tally::{HostState, Tally};
-pub(crate) use watched::Watched;
+pub(crate) use attached::AttachedProgress;
+use failure_examples::FailureExamples;
+pub(crate) use manager_reports::describe_control;
+pub(crate) use preview::PreviewArea;
+pub(crate) use renderer::RendererHandle;
+use renderer::{ProgressSnapshot, Renderer};
+use titan_engine::tally::progress::{describe_gpu_wait, describe_idle_hosts};
+use titan_engine::tally::{BatchTally, HostStatus};
 
-/// Most failing attempts that are told one by one; the summary has the others.
-const MAX_TOLD_FAILURES: u32 = 10;
-/// Largest number of tries that people are told.
-const MOST_COUNTED_TRIES: u32 = 1_000_000;
+/// Maximum number of failures that are reported as they occur. The rest appear only in the summary.
+const MAX_REPORTED_FAILURES: u32 = 10;
+/// An attempt limit above this is effectively unlimited, so messages omit it.
+const MAX_DISPLAYED_ATTEMPT_LIMIT: u32 = 1_000_000;
 
-/// Most characters of a command that are shown in one line.
+/// Maximum length of a command in a message.
 const MAX_COMMAND_CHARS: usize = 120;
-/// Most characters of a reason that are shown.
+/// Maximum length of a failure reason in a message.
 const MAX_REASON_CHARS: usize = 500;
-/// Most characters of a session's message that are shown.
-const MAX_SAID_CHARS: usize = 200;
-/// Most reasons for waiting that are shown at once.
-const MAX_SHOWN_WAITS: usize = 3;
+/// Maximum length of a protocol message that is logged with `-vv`.
+const MAX_PROTOCOL_MESSAGE_CHARS: usize = 200;
+/// Maximum number of wait reasons in the status line.
+const MAX_WAIT_REASONS: usize = 3;
 
-pub(crate) struct Progress {
-    pub(crate) monitor: Monitor,
-    pub(crate) examples: Examples,
-    /// Handle by which others can write beside what is shown.
-    pub(crate) stage: Stage,
-    is_events: bool,
-    quiet: bool,
-    verbose: u8,
-    told_failures: u32,
-    /// The task whose failed try was told last.
-    last_failed: Option<TaskId>,
-    told: SortedSet<Once>,
-    /// The pool of each host that is allocated on demand, by name.
-    pools: SortedMap<String, String>,
-    /// Room for a small picture of what a kernel makes.
-    pub(crate) room: Option<Room>,
+/// Shows the progress and messages of a running batch on stderr.
+pub(crate) struct ProgressDisplay {
+    pub(crate) monitor: BatchMonitor,
+    pub(crate) failure_examples: FailureExamples,
+    /// Lets other components write to the terminal without corrupting the progress display.
+    pub(crate) renderer: RendererHandle,
+    is_json: bool,
+    is_quiet: bool,
+    verbosity: u8,
+    failure_count: u32,
+    /// The task with the most recent failed attempt.
+    last_failed_task: Option<TaskId>,
+    reported: SortedSet<DedupKey>,
+    /// Maps the name of each host that is allocated on demand to the name of its pool.
+    pool_by_host: SortedMap<String, String>,
+    /// The terminal area for a kernel's live preview, if one is shown.
+    pub(crate) preview_area: Option<PreviewArea>,
 }
 
-/// Something that is told once, however often it happens.
+/// Identifies an event that is reported only once, however often it occurs.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Once {
-    /// A host lacks something that a task needs.
-    Lacks(HostId),
-    /// A host has no room for a task in each slot. The room changes with all that runs there.
-    Crowded(HostId),
+enum DedupKey {
+    /// A host lacks a requirement of a task.
+    HostExcluded(HostId),
+    /// A host cannot use all its slots. The usable number changes often, as tasks start and finish.
+    SlotsReduced(HostId),
     /// The setup of a job has failed on a host.
-    Setup(JobId, HostId),
-    /// A host can't be reached. That is told again if it was there meanwhile.
-    Trouble(HostId),
-    /// A remark about a host. Only those who want to know more see it for other hosts too.
-    Remark(String),
-    /// The connection to a host is gone. That is told again if it was back meanwhile.
-    Away(HostId),
-    /// A host of this pool is given up for this reason. The others usually fail alike.
+    SetupFailed(JobId, HostId),
+    /// A host is unreachable. Reset when the host connects or its session is lost.
+    LaunchFailed(HostId),
+    /// A warning with this text. Repeats for other hosts are shown only with `--verbose`.
+    HostWarning(String),
+    /// The connection to a host was lost. Reset when the host reconnects.
+    Disconnected(HostId),
+    /// A host of this pool is down for this reason. The pool's other hosts usually fail the same way.
     PoolDown(String, String),
-    /// A host was added. A download hears of that from the leader and from the log.
-    Added(HostId),
-    /// A task has left something running.
-    Left,
-    /// No manager replica can be reached. That is reported again if one was reached meanwhile.
-    Managers,
-    /// The batch is blocked for this reason, without its numbers and details.
+    /// A host was added. A download is notified twice: by the leader and from the replicated log.
+    HostAdded(HostId),
+    /// A task has left processes running.
+    StrayProcesses,
+    /// No manager replica is reachable. Reset when the download catches up.
+    ManagersUnreachable,
+    /// The batch is blocked. The key is the reason without its digits and details.
     Blocked(String),
 }
 
-impl Progress {
-    /// Starts to show a batch in the way that was asked for.
-    pub(crate) fn new(batch: &Batch, monitor: Monitor) -> Self {
-        let hosts = monitor.tally.hosts.len();
-        let printing = &batch.printing;
-        let mode = match printing.progress {
-            // `titan attach` has bars of its own.
-            ProgressMode::Auto if printing.verbosity.is_quiet() || background::is_here() => ProgressMode::None,
+impl ProgressDisplay {
+    /// Starts the progress display that the batch's output settings select.
+    pub(crate) fn new(batch: &Batch, monitor: BatchMonitor) -> Self {
+        let host_count = monitor.tally.hosts.len();
+        let output = &batch.output;
+        let mode = match output.progress {
+            // `titan attach` draws its own bars for a background process.
+            ProgressMode::Auto if output.verbosity.is_quiet() || background::is_background_process() => {
+                ProgressMode::None
+            }
             ProgressMode::Auto if io::stderr().is_terminal() => ProgressMode::Bar,
-            // People want to see the output of a command, and nothing else.
-            ProgressMode::Auto if batch.kind == Kind::Command => ProgressMode::None,
+            // Without a terminal, `titan map` prints only the output of its tasks.
+            ProgressMode::Auto if batch.kind == BatchKind::Command => ProgressMode::None,
             ProgressMode::Auto => ProgressMode::Plain,
-            asked => asked,
+            requested => requested,
         };
-        let is_picture =
-            printing.progress == ProgressMode::Auto && mode == ProgressMode::Bar && batch.kind == Kind::Kernel;
-        let room = is_picture.then(|| bars::room_for_picture(hosts)).flatten();
-        let screen: Box<dyn Screen> = match mode {
-            ProgressMode::Bar => Box::new(bars::Bars::new(&batch.name, hosts, room)),
-            ProgressMode::None | ProgressMode::Json => Box::new(Lines),
-            ProgressMode::Plain | ProgressMode::Auto => Box::new(plain::Plain::new(Instant::now())),
+        let wants_preview =
+            output.progress == ProgressMode::Auto && mode == ProgressMode::Bar && batch.kind == BatchKind::Kernel;
+        let preview_area = wants_preview.then(|| bars::available_preview_area(host_count)).flatten();
+        let renderer: Box<dyn Renderer> = match mode {
+            ProgressMode::Bar => Box::new(bars::BarRenderer::new(&batch.name, host_count, preview_area)),
+            ProgressMode::None | ProgressMode::Json => Box::new(MessageRenderer),
+            ProgressMode::Plain | ProgressMode::Auto => Box::new(plain::PlainRenderer::new(Instant::now())),
         };
         Self {
             monitor,
-            examples: Examples::default(),
-            stage: Stage::open(screen),
-            is_events: mode == ProgressMode::Json,
-            quiet: printing.verbosity.is_quiet(),
-            verbose: printing.verbosity.level(),
-            told_failures: 0,
-            last_failed: None,
-            told: SortedSet::new(),
-            pools: batch.cluster.hosts.iter().filter_map(|host| Some((host.name.clone(), host.pool()?.name))).collect(),
-            room,
+            failure_examples: FailureExamples::default(),
+            renderer: RendererHandle::spawn(renderer),
+            is_json: mode == ProgressMode::Json,
+            is_quiet: output.verbosity.is_quiet(),
+            verbosity: output.verbosity.level(),
+            failure_count: 0,
+            last_failed_task: None,
+            reported: SortedSet::new(),
+            pool_by_host: batch
+                .cluster
+                .hosts
+                .iter()
+                .filter_map(|host| Some((host.name.clone(), host.pool()?.name)))
+                .collect(),
+            preview_area,
         }
     }
 
-    /// Returns a task's command, to be put after a line about the task.
-    fn what(&self, task: TaskId) -> String {
+    /// Returns `; command: …` for appending to a message about a task, or an empty string if it has no command.
+    fn command_suffix(&self, task: TaskId) -> String {
         let Some(command) = self.monitor.names.command(task) else { return String::new() };
-        format!("; command: {}", cut(&printable(&String::from_utf8_lossy(&command)), MAX_COMMAND_CHARS))
+        format!("; command: {}", truncate_chars(&printable(&String::from_utf8_lossy(&command)), MAX_COMMAND_CHARS))
     }
 
-    /// Shows a line to people, unless they want quiet.
-    pub(crate) fn say(&self, line: &str) {
-        if !self.quiet {
-            self.tell(line);
+    /// Prints a message, unless `--quiet` is set.
+    pub(crate) fn print_info(&self, line: &str) {
+        if !self.is_quiet {
+            self.print_always(line);
         }
     }
 
-    /// Shows a line to people, even if they want quiet.
-    pub(crate) fn tell(&self, line: &str) {
-        self.show(if self.is_events { events::message(line) } else { line.to_owned() });
+    /// Prints a message, even if `--quiet` is set.
+    pub(crate) fn print_always(&self, line: &str) {
+        self.print_raw(if self.is_json { events::format_message(line) } else { line.to_owned() });
     }
 
-    fn show(&self, line: String) {
-        self.stage.act(move |screen| screen.say(&line));
+    fn print_raw(&self, line: String) {
+        self.renderer.submit(move |renderer| renderer.print_line(&line));
     }
 
-    /// Ends the show: waits until all is written.
-    pub(crate) fn clear(&self) {
-        self.stage.clear();
+    /// Removes the progress display, and waits for queued messages to be written.
+    pub(crate) fn finish(&self) {
+        self.renderer.finish();
     }
 
-    /// Makes the line that is shown as soon as a note comes; `None` if there is none.
-    fn line(&mut self, note: &Notification) -> Option<String> {
-        let name = |host: &titan_manager::HostId| printable(self.monitor.tally.name(*host));
-        let with_hint = |hint: &Option<String>| hint.as_ref().map(|hint| format!(" ({hint})")).unwrap_or_default();
-        match note {
-            Notification::Down { host, error } => {
-                let is_new = |pool: &String| self.told.insert(Once::PoolDown(pool.clone(), error.reason.clone()));
-                let is_shown = self.pools.get(self.monitor.tally.name(*host)).is_none_or(is_new);
-                is_shown.then(|| format!("{}: {}{}", name(host), error.reason, with_hint(&error.hint)))
+    /// Formats a notification as a message. Returns `None` if it should not be shown.
+    fn format_notification(&mut self, notification: &Notification) -> Option<String> {
+        let host_name = |host: &titan_manager::HostId| printable(self.monitor.tally.host_name(*host));
+        let hint_suffix = |hint: &Option<String>| hint.as_ref().map(|hint| format!(" ({hint})")).unwrap_or_default();
+        match notification {
+            Notification::HostDown { host, error } => {
+                let is_new =
+                    |pool: &String| self.reported.insert(DedupKey::PoolDown(pool.clone(), error.reason.clone()));
+                let should_report = self.pool_by_host.get(self.monitor.tally.host_name(*host)).is_none_or(is_new);
+                should_report.then(|| format!("{}: {}{}", host_name(host), error.reason, hint_suffix(&error.hint)))
             }
-            Notification::Lost { host, reason } => {
-                let is_allocated = self.pools.contains_key(self.monitor.tally.name(*host));
-                let next = if is_allocated { "replacing it if tasks need it" } else { "restarting the agent" };
-                Some(format!("{}: worker lost: {}; {next}", name(host), printable(reason)))
+            Notification::SessionLost { host, reason } => {
+                let is_allocated = self.pool_by_host.contains_key(self.monitor.tally.host_name(*host));
+                let next_step = if is_allocated { "replacing it if tasks need it" } else { "restarting the agent" };
+                Some(format!("{}: worker lost: {}; {next_step}", host_name(host), printable(reason)))
             }
-            Notification::Away { host, reason } => {
-                self.told.insert(Once::Away(*host));
-                Some(format!("{}: {}; reconnecting while its tasks keep running", name(host), printable(reason)))
+            Notification::Disconnected { host, reason } => {
+                self.reported.insert(DedupKey::Disconnected(*host));
+                Some(format!("{}: {}; reconnecting while its tasks keep running", host_name(host), printable(reason)))
             }
-            Notification::Queued { host, reason } => Some(format!("{}: {}", name(host), printable(reason))),
-            Notification::Unneeded { host } if self.verbose > 0 => {
-                Some(format!("{}: not needed by any task at the moment", name(host)))
+            Notification::AllocationQueued { host, reason } => {
+                Some(format!("{}: {}", host_name(host), printable(reason)))
             }
-            Notification::Back { host } if self.verbose > 0 || self.told.remove(&Once::Away(*host)) => {
-                Some(format!("{}: reconnected", name(host)))
+            Notification::HostUnneeded { host } if self.verbosity > 0 => {
+                Some(format!("{}: not needed by any task at the moment", host_name(host)))
             }
-            Notification::Remark { host, remark }
-                if self.told.insert(Once::Remark(remark.clone())) || self.verbose > 0 =>
+            Notification::Reconnected { host }
+                if self.verbosity > 0 || self.reported.remove(&DedupKey::Disconnected(*host)) =>
             {
-                Some(format!("{}: {}", name(host), printable(remark)))
+                Some(format!("{}: reconnected", host_name(host)))
             }
-            Notification::Trouble { host, error } if self.verbose > 0 || self.told.insert(Once::Trouble(*host)) => {
-                Some(format!("{}: {}; retrying", name(host), error.reason))
+            Notification::HostWarning { host, text }
+                if self.reported.insert(DedupKey::HostWarning(text.clone())) || self.verbosity > 0 =>
+            {
+                Some(format!("{}: {}", host_name(host), printable(text)))
             }
-            Notification::Joined { host, joined } if self.verbose > 0 => {
-                let sent = match joined.stats.sent_bytes {
+            Notification::LaunchFailed { host, error }
+                if self.verbosity > 0 || self.reported.insert(DedupKey::LaunchFailed(*host)) =>
+            {
+                Some(format!("{}: {}; retrying", host_name(host), error.reason))
+            }
+            Notification::HostJoined { host, info } if self.verbosity > 0 => {
+                let upload_suffix = match info.launch_stats.sent_bytes {
                     None => String::new(),
                     Some(0) => "; agent cached".to_owned(),
                     Some(bytes) => format!("; agent uploaded, {}", human_size(bytes)),
                 };
                 Some(format!(
-                    "{}: connected in {}, login {} ({} cores, {}, agent {}{sent})",
-                    name(host),
-                    human_duration(joined.took),
-                    human_duration(joined.stats.login),
-                    joined.cores,
-                    joined.target,
-                    joined.build
+                    "{}: connected in {}, login {} ({} cores, {}, agent {}{upload_suffix})",
+                    host_name(host),
+                    human_duration(info.connect_time),
+                    human_duration(info.launch_stats.login),
+                    info.cores,
+                    info.target,
+                    info.build
                 ))
             }
-            Notification::CheckpointSaved { task } if self.verbose > 0 => {
+            Notification::CheckpointSaved { task } if self.verbosity > 0 => {
                 Some(format!("task {}: checkpoint saved", self.monitor.names.label(*task)))
             }
-            Notification::HostAdded { host, .. } if self.told.insert(Once::Added(*host)) => {
-                Some(format!("{}: added", name(host)))
+            Notification::HostAdded { host, .. } if self.reported.insert(DedupKey::HostAdded(*host)) => {
+                Some(format!("{}: added", host_name(host)))
             }
-            Notification::NoMoreTasks { reason } => Some(format!("cannot create more tasks: {}", printable(reason))),
-            Notification::Left { host, task, names } if self.told.insert(Once::Left) => Some(format!(
-                "task {} on {} left background processes running, which were killed: {} (make the task wait for them, \
+            Notification::FeedFailed { reason } => Some(format!("cannot create more tasks: {}", printable(reason))),
+            Notification::StrayProcesses { host, task, names } if self.reported.insert(DedupKey::StrayProcesses) => {
+                Some(format!(
+                    "task {} on {} left background processes running, which were killed: {} (make the task wait for them, \
                  or start them outside Titan; you can also start them in --setup to keep them until the batch \
                  finishes)",
-                self.monitor.names.label(*task),
-                name(host),
-                cut(&printable(names), MAX_COMMAND_CHARS)
-            )),
-            Notification::ManagersUnreachable { problem } if self.told.insert(Once::Managers) => {
-                Some(format!("cannot reach any host that manages the batch: {}; retrying", printable(problem)))
+                    self.monitor.names.label(*task),
+                    host_name(host),
+                    truncate_chars(&printable(names), MAX_COMMAND_CHARS)
+                ))
+            }
+            Notification::ManagersUnreachable { reason } if self.reported.insert(DedupKey::ManagersUnreachable) => {
+                Some(format!("cannot reach any host that manages the batch: {}; retrying", printable(reason)))
             }
             Notification::Blocked { reason } => {
                 let kind = reason.chars().take_while(|c| *c != ':').filter(|c| !c.is_ascii_digit()).collect();
-                self.told.insert(Once::Blocked(kind)).then(|| printable(reason))
+                self.reported.insert(DedupKey::Blocked(kind)).then(|| printable(reason))
             }
             Notification::Stopping(_) => Some("stopping; press Ctrl-C again to stop immediately".to_owned()),
             Notification::Cancelling => Some("cancelled by 'titan cancel'; stopping".to_owned()),
-            Notification::Manager(report) => self.report_line(report),
-            Notification::Missed(end) => self.missed_line(end),
-            Notification::Said { host, is_ours, message } => {
-                let arrow = if *is_ours { "<-" } else { "->" };
-                Some(format!("{} {arrow} {}", name(host), cut(&printable(message), MAX_SAID_CHARS)))
+            Notification::Manager(report) => self.format_report(report),
+            Notification::TaskNotCompleted(outcome) => self.format_failed_task(outcome),
+            Notification::ProtocolMessage { host, is_outgoing, message } => {
+                let arrow = if *is_outgoing { "<-" } else { "->" };
+                Some(format!(
+                    "{} {arrow} {}",
+                    host_name(host),
+                    truncate_chars(&printable(message), MAX_PROTOCOL_MESSAGE_CHARS)
+                ))
             }
             _ => None,
         }
     }
 
-    /// Makes the line for a FAILED task of which no failed try was told: no host has what it needs, or it was lost too
-    /// often.
-    fn missed_line(&mut self, end: &TaskEnd) -> Option<String> {
-        let reason = end.reason.as_ref().filter(|_| end.state == Lifecycle::Failed)?;
-        if self.last_failed == Some(end.task) {
+    /// Formats the message for a task that failed without a reported failed attempt. This happens if no host meets the
+    /// task's requirements, or if the task was lost too often.
+    fn format_failed_task(&mut self, outcome: &TaskOutcome) -> Option<String> {
+        let reason = outcome.reason.as_ref().filter(|_| outcome.state == TaskLifecycle::Failed)?;
+        if self.last_failed_task == Some(outcome.task) {
             return None;
         }
-        self.told_failures += 1;
-        let label = self.monitor.names.label(end.task);
-        let what = self.what(end.task);
-        (self.told_failures <= MAX_TOLD_FAILURES).then(|| format!("task {label}: {}{what}", printable(reason)))
+        self.failure_count += 1;
+        let label = self.monitor.names.label(outcome.task);
+        let command_suffix = self.command_suffix(outcome.task);
+        (self.failure_count <= MAX_REPORTED_FAILURES)
+            .then(|| format!("task {label}: {}{command_suffix}", printable(reason)))
     }
 }
 
-impl Observer for Progress {
-    fn note(&mut self, note: &Notification) {
-        self.monitor.tally.note(note);
-        if let Notification::UpToDate = note {
-            self.told.remove(&Once::Managers);
+impl BatchObserver for ProgressDisplay {
+    fn on_notification(&mut self, notification: &Notification) {
+        self.monitor.tally.on_notification(notification);
+        if let Notification::DownloadCaughtUp = notification {
+            self.reported.remove(&DedupKey::ManagersUnreachable);
         }
-        if let Notification::Lost { host, .. } | Notification::Joined { host, .. } = note {
-            self.told.remove(&Once::Trouble(*host));
+        if let Notification::SessionLost { host, .. } | Notification::HostJoined { host, .. } = notification {
+            self.reported.remove(&DedupKey::LaunchFailed(*host));
         }
-        if let Notification::Stopping(Ending::Interrupt) = note {
-            self.stage.act(|screen| screen.interrupted());
+        if let Notification::Stopping(ShutdownReason::Interrupt) = notification {
+            self.renderer.submit(|renderer| renderer.on_interrupt());
         }
-        if let Some(event) = self.is_events.then(|| events::event(note, &self.monitor.tally)).flatten() {
-            self.show(event);
+        if let Some(event) =
+            self.is_json.then(|| events::format_notification(notification, &self.monitor.tally)).flatten()
+        {
+            self.print_raw(event);
         }
-        if let Some(line) = self.line(note) {
-            // Trouble is reported even to those who want quiet.
-            let is_trouble = matches!(
-                note,
-                Notification::Down { .. }
-                    | Notification::NoMoreTasks { .. }
-                    | Notification::Missed(_)
-                    | Notification::Manager(Report::AttemptFailed { .. })
+        if let Some(line) = self.format_notification(notification) {
+            // Errors are reported even with `--quiet`.
+            let is_error = matches!(
+                notification,
+                Notification::HostDown { .. }
+                    | Notification::FeedFailed { .. }
+                    | Notification::TaskNotCompleted(_)
+                    | Notification::Manager(ManagerReport::AttemptFailed { .. })
             );
-            if !self.quiet || is_trouble {
-                self.tell(&format!("titan: {line}"));
+            if !self.is_quiet || is_error {
+                self.print_always(&format!("titan: {line}"));
             }
         }
     }
 
-    fn wants_sessions(&self) -> bool {
-        self.verbose > 1
+    fn traces_messages(&self) -> bool {
+        self.verbosity > 1
     }
 
-    fn publish(&mut self, manager: &Manager) {
+    fn publish_status(&mut self, manager: &Manager) {
         self.monitor.expire_status();
-        self.tick(manager);
+        self.on_refresh(manager);
     }
 
-    fn tick(&mut self, manager: &Manager) {
-        let blocked = self.monitor.tick(manager);
+    fn on_refresh(&mut self, manager: &Manager) {
+        let blocked_reasons = self.monitor.tick(manager);
         let tally = &self.monitor.tally;
-        self.stage.tick(|| {
+        self.renderer.tick(|| {
             let counts = manager.counts();
-            let waits: Vec<String> = describe_gpu_wait(tally, manager)
+            let wait_reasons: Vec<String> = describe_gpu_wait(tally, manager)
                 .into_iter()
-                .chain(manager.waits())
+                .chain(manager.wait_reasons())
                 .chain(describe_idle_hosts(tally, manager))
                 .collect();
-            let waits = waits.iter().take(MAX_SHOWN_WAITS).map(|wait| format!("; {}", printable(wait)));
-            let whereabouts = whereabouts(tally, &counts) + &waits.collect::<String>();
-            View { whereabouts, counts, hosts: tally.hosts.clone() }
+            let wait_reasons =
+                wait_reasons.iter().take(MAX_WAIT_REASONS).map(|reason| format!("; {}", printable(reason)));
+            let status_line = format_status_line(tally, &counts) + &wait_reasons.collect::<String>();
+            ProgressSnapshot { status_line, counts, hosts: tally.hosts.clone() }
         });
-        blocked.into_iter().for_each(|reason| self.note(&Notification::Blocked { reason }));
+        blocked_reasons.into_iter().for_each(|reason| self.on_notification(&Notification::Blocked { reason }));
     }
 }
 
-/// Shows a message about a batch whose progress is not shown yet.
-pub(crate) fn announce(batch: &Batch, message: &str) {
+/// Prints a message about a batch whose progress display has not started yet.
+pub(crate) fn print_startup_message(batch: &Batch, message: &str) {
     let line = format!("titan: {message}");
-    if !batch.printing.verbosity.is_quiet() {
-        crate::tell::to_stderr(&if batch.printing.progress == ProgressMode::Json {
-            events::message(&line)
+    if !batch.output.verbosity.is_quiet() {
+        crate::stdio::print_stderr(&if batch.output.progress == ProgressMode::Json {
+            events::format_message(&line)
         } else {
             line
         });
     }
 }
 
-/// Screen that shows only lines, and no progress.
-struct Lines;
+/// A renderer that prints messages, but no progress.
+struct MessageRenderer;
 
-impl Screen for Lines {}
+impl Renderer for MessageRenderer {}
 
-/// Returns the number of tasks; `?` as long as there may be more.
-fn total_of(counts: &Counts) -> String {
+/// Formats the total number of tasks, or `?` if more tasks may be added.
+fn format_total(counts: &TaskCounts) -> String {
     if counts.is_growing { "?".to_owned() } else { counts.total.to_string() }
 }
 
-/// Describes where a batch is: `12/64, 3.1/s, about 20 s left`.
-fn whereabouts(tally: &Tally, counts: &Counts) -> String {
+/// Summarizes the progress of a batch, as in `12/64, 3.1/s, about 20 s left`.
+fn format_status_line(tally: &BatchTally, counts: &TaskCounts) -> String {
     if tally.is_stopping {
-        return format!("{} of {} done, stopping", counts.completed, total_of(counts));
+        return format!("{} of {} done, stopping", counts.completed, format_total(counts));
     }
-    let ended = counts.completed + counts.failed + counts.cancelled;
-    let waiting = counts.total - ended - counts.running;
-    let mut text = format!("{ended}/{}", total_of(counts));
-    if let Some(first) = tally.first_start
+    let finished = counts.completed + counts.failed + counts.cancelled;
+    let waiting = counts.total - finished - counts.running;
+    let mut text = format!("{finished}/{}", format_total(counts));
+    if let Some(first_started_at) = tally.first_task_started_at
         && tally.completed > 0
     {
-        let rate = tally.completed as f64 / first.elapsed().as_secs_f64().max(0.001);
+        let rate = tally.completed as f64 / first_started_at.elapsed().as_secs_f64().max(0.001);
         text.push_str(&format!(", {rate:.1}/s"));
     }
     if counts.failed > 0 {
         text.push_str(&format!(", {} failed", counts.failed));
     }
-    if ended < counts.total && !tally.hosts.iter().any(|host| host.state == HostState::Healthy) {
+    if finished < counts.total && !tally.hosts.iter().any(|host| host.state == HostStatus::Healthy) {
         text.push_str(", no host available");
         return text;
     }
     if counts.is_growing {
         return text;
     }
-    match tally.remaining(waiting) {
-        Some(left) => text.push_str(&format!(", about {} left", human_duration(left))),
+    match tally.estimate_remaining(waiting) {
+        Some(remaining) => text.push_str(&format!(", about {} left", human_duration(remaining))),
         None if waiting == 0 && counts.running == 1 => text.push_str(", last task running"),
         None if waiting == 0 && counts.running > 0 => {
             text.push_str(&format!(", last {} tasks running", counts.running));
         }
-        None if ended == counts.total => text.push_str(", writing output"),
+        None if finished == counts.total => text.push_str(", writing output"),
         None => {}
     }
     text

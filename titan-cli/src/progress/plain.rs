@@ -1,37 +1,38 @@
-//! Progress where there is no terminal: a line after 10 s, then at doubling distances up to 5 minutes.
+//! Progress for logs and pipes: one status line after 10 seconds, then at intervals that double up to 5 minutes.
 
 use std::time::{Duration, Instant};
 
-use super::screen::{Screen, View};
+use super::renderer::{ProgressSnapshot, Renderer};
 
-const FIRST_DISTANCE: Duration = Duration::from_secs(10);
-const LAST_DISTANCE: Duration = Duration::from_secs(300);
+const INITIAL_INTERVAL: Duration = Duration::from_secs(10);
+const MAX_INTERVAL: Duration = Duration::from_secs(300);
 
-/// Screen that shows a line now and then.
-pub(super) struct Plain {
-    last: Instant,
-    distance: Duration,
+/// A renderer that prints the status line at increasing intervals.
+pub(super) struct PlainRenderer {
+    last_printed_at: Instant,
+    interval: Duration,
 }
 
-impl Plain {
+impl PlainRenderer {
     pub(super) fn new(now: Instant) -> Self {
-        Self { last: now, distance: FIRST_DISTANCE }
+        Self { last_printed_at: now, interval: INITIAL_INTERVAL }
     }
 
-    fn is_due(&mut self, now: Instant) -> bool {
-        if now.duration_since(self.last) < self.distance {
+    /// Returns `true` and starts the next interval if the current one has elapsed.
+    fn advance_if_due(&mut self, now: Instant) -> bool {
+        if now.duration_since(self.last_printed_at) < self.interval {
             return false;
         }
-        self.last = now;
-        self.distance = (self.distance * 2).min(LAST_DISTANCE);
+        self.last_printed_at = now;
+        self.interval = (self.interval * 2).min(MAX_INTERVAL);
         true
     }
 }
 
-impl Screen for Plain {
-    fn tick(&mut self, view: &View) {
-        if self.is_due(Instant::now()) {
-            self.say(&format!("titan: {}", view.whereabouts));
+impl Renderer for PlainRenderer {
+    fn tick(&mut self, snapshot: &ProgressSnapshot) {
+        if self.advance_if_due(Instant::now()) {
+            self.print_line(&format!("titan: {}", snapshot.status_line));
         }
     }
 }
@@ -41,10 +42,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn distances_double_up_to_five_minutes() {
-        let begun = Instant::now();
-        let mut plain = Plain::new(begun);
-        let due: Vec<u64> = (0..1_500).filter(|s| plain.is_due(begun + Duration::from_secs(*s))).collect();
-        assert_eq!(due, [10, 30, 70, 150, 310, 610, 910, 1_210]);
+    fn interval_doubles_up_to_five_minutes() {
+        let started = Instant::now();
+        let mut renderer = PlainRenderer::new(started);
+        let due_secs: Vec<u64> =
+            (0..1_500).filter(|secs| renderer.advance_if_due(started + Duration::from_secs(*secs))).collect();
+        assert_eq!(due_secs, [10, 30, 70, 150, 310, 610, 910, 1_210]);
     }
 }

@@ -1,36 +1,36 @@
-//! Keeps the terminal free while ssh prompts.
+//! Pauses the progress display while SSH prompts the user.
 
 use std::sync::Mutex;
 
 use titan_config::text::printable;
 use titan_platform::sync::lock;
 
-use super::screen::Stage;
-use crate::tell::to_stderr;
+use super::renderer::RendererHandle;
+use crate::stdio::print_stderr;
 
-/// The latest progress display.
-static STAGE: Mutex<Option<Stage>> = Mutex::new(None);
+/// The most recently started renderer.
+static ACTIVE_RENDERER: Mutex<Option<RendererHandle>> = Mutex::new(None);
 
-pub(super) fn register(stage: &Stage) {
-    *lock(&STAGE) = Some(stage.clone());
+pub(super) fn register(renderer: &RendererHandle) {
+    *lock(&ACTIVE_RENDERER) = Some(renderer.clone());
 }
 
-/// Announces a prompt for a host and pauses the progress display, or resumes it.
+/// Announces a prompt for `host` and pauses the progress display. Resumes the display if `host` is `None`.
 pub(crate) fn on_prompt(host: Option<&str>) {
     let host = host.map(printable);
-    match (&*lock(&STAGE), host) {
-        (Some(stage), Some(host)) => {
-            stage.pause(
-                announcement(&host),
+    match (&*lock(&ACTIVE_RENDERER), host) {
+        (Some(renderer), Some(host)) => {
+            renderer.pause(
+                format_announcement(&host),
                 format!("titan: the ssh prompt for {host} above is still waiting for your answer"),
             );
         }
-        (Some(stage), None) => stage.resume(),
-        (None, Some(host)) => to_stderr(&announcement(&host)),
+        (Some(renderer), None) => renderer.resume(),
+        (None, Some(host)) => print_stderr(&format_announcement(&host)),
         (None, None) => {}
     }
 }
 
-fn announcement(host: &str) -> String {
+fn format_announcement(host: &str) -> String {
     format!("titan: logging in to {host}")
 }

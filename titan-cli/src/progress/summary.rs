@@ -1,148 +1,155 @@
-//! The summary of a batch that has ended, as text.
+//! Formats the summary of a finished batch.
 
 use std::path::PathBuf;
 
-use titan_config::text::{counted, cut, printable};
+use titan_config::text::{pluralize, printable, truncate_chars};
 use titan_config::units::human_duration;
-use titan_engine::summary::Summary;
-use titan_engine::tally::FailureKind;
-use titan_lifecycle::{Monitor, RunMode};
-use titan_manager::Verdict;
-use titan_spec::batch::Kind;
+use titan_engine::summary::RunSummary;
+use titan_engine::tally::FailureGroup;
+use titan_lifecycle::{BatchMonitor, RunMode};
+use titan_manager::BatchCompletion;
+use titan_spec::batch::BatchKind;
 
-use super::Progress;
-use super::examples::Example;
+use super::ProgressDisplay;
+use super::failure_examples::FailureExample;
 
-/// Most tasks that are listed for one kind of failure.
+/// Maximum number of tasks that are listed for one failure group.
 const MAX_LISTED_TASKS: usize = 10;
 
-/// Most characters of a command that are shown.
+/// Maximum length of the command that reproduces a failure.
 const MAX_COMMAND_CHARS: usize = 2_000;
 
-/// Most characters of a task's stderr that are shown.
+/// Maximum length of the excerpt from a task's stderr.
 const MAX_EXCERPT_CHARS: usize = 200;
 
-/// Most outputs that are named to people.
-const MAX_NAMED_OUTPUTS: usize = 3;
+/// Maximum number of output files that are listed in the headline.
+const MAX_LISTED_OUTPUTS: usize = 3;
 
-pub(crate) struct SummaryText<'a> {
-    pub(crate) summary: &'a Summary<'a>,
-    pub(crate) progress: &'a Progress,
-    pub(crate) kind: &'a Kind,
+pub(crate) struct SummaryFormatter<'a> {
+    pub(crate) summary: &'a RunSummary<'a>,
+    pub(crate) progress: &'a ProgressDisplay,
+    pub(crate) kind: &'a BatchKind,
     pub(crate) mode: &'a RunMode,
 }
 
-impl SummaryText<'_> {
-    pub(crate) fn text(&self) -> String {
+impl SummaryFormatter<'_> {
+    pub(crate) fn format(&self) -> String {
         let mut lines = vec![self.headline()];
-        let width = self.summary.tally.present().map(|host| printable(&host.name).chars().count()).max().unwrap_or(0);
-        for host in self.summary.tally.present() {
-            let tasks = if host.done == 1 { "task" } else { "tasks" };
-            let mut text = format!("  {:width$}  {:5} {tasks}", printable(&host.name), host.done);
+        let name_width =
+            self.summary.tally.current_hosts().map(|host| printable(&host.name).chars().count()).max().unwrap_or(0);
+        for host in self.summary.tally.current_hosts() {
+            let noun = if host.completed == 1 { "task" } else { "tasks" };
+            let mut line = format!("  {:name_width$}  {:5} {noun}", printable(&host.name), host.completed);
             if host.failed_attempts > 0 {
-                text.push_str(&format!(", {}", counted(host.failed_attempts, "failed attempt")));
+                line.push_str(&format!(", {}", pluralize(host.failed_attempts, "failed attempt")));
             }
             if host.faults > 0 {
-                text.push_str(&format!(", {}", counted(host.faults, "host failure")));
+                line.push_str(&format!(", {}", pluralize(host.faults, "host failure")));
             }
-            if !host.is_well() {
-                let reason = host.trouble.as_ref().map(|(reason, _)| format!(": {}", printable(reason)));
-                text.push_str(&format!("  ({}{})", host.display_word(), reason.unwrap_or_default()));
+            if !host.is_available() {
+                let reason = host.last_error.as_ref().map(|(reason, _)| format!(": {}", printable(reason)));
+                line.push_str(&format!("  ({}{})", host.display_state_name(), reason.unwrap_or_default()));
             }
-            lines.push(text);
+            lines.push(line);
         }
         lines.extend(self.failure_lines());
-        if *self.kind == Kind::Command || matches!(self.mode, RunMode::Download(_)) {
+        if *self.kind == BatchKind::Command || matches!(self.mode, RunMode::Download(_)) {
             return lines.join("\n");
         }
-        let parts = self.summary.tally.division(self.summary.ended_at);
+        let breakdown = self.summary.tally.wall_time_breakdown(self.summary.ended_at);
         lines.push(format!(
             "  startup {}, compute {}, transfer {}, encoding {}",
-            human_duration(parts.start_up),
-            human_duration(parts.compute),
-            human_duration(parts.transfer),
-            human_duration(parts.encoding),
+            human_duration(breakdown.startup),
+            human_duration(breakdown.compute),
+            human_duration(breakdown.transfer),
+            human_duration(breakdown.encoding),
         ));
         lines.join("\n")
     }
 
     fn headline(&self) -> String {
-        let seconds = self.summary.seconds();
-        let delivered = self.summary.delivered.as_ref();
-        let made = match delivered.map_or(&[][..], |it| it.outputs) {
+        let seconds = self.summary.elapsed_seconds();
+        let delivery = self.summary.delivery.as_ref();
+        let subject = match delivery.map_or(&[][..], |delivery| delivery.outputs) {
             [] => printable(self.summary.name),
-            outputs => outputs_named(outputs),
+            outputs => format_outputs(outputs),
         };
-        let tasks = match self.summary.verdict {
-            Some(Verdict { completed, failed, cancelled, .. }) if failed + cancelled > 0 => {
-                format!("{completed} of {}", counted(completed + failed + cancelled, "task"))
+        let tasks = match self.summary.completion {
+            Some(BatchCompletion { completed, failed, cancelled, .. }) if failed + cancelled > 0 => {
+                format!("{completed} of {}", pluralize(completed + failed + cancelled, "task"))
             }
-            Some(verdict) => counted(verdict.completed, "task"),
-            None => counted(self.summary.tally.completed, "task"),
+            Some(completion) => pluralize(completion.completed, "task"),
+            None => pluralize(self.summary.tally.completed, "task"),
         };
-        let how = if matches!(self.mode, RunMode::Download(_)) { ", downloaded in" } else { " in" };
-        let mut text = format!("{made}: {tasks}{how} {seconds:.2} s");
-        if let Some(Verdict { end: titan_manager::End::Halted(_), cancelled, .. }) = self.summary.verdict {
-            text.push_str(&format!(", halted with {cancelled} cancelled"));
+        let time_prefix = if matches!(self.mode, RunMode::Download(_)) { ", downloaded in" } else { " in" };
+        let mut line = format!("{subject}: {tasks}{time_prefix} {seconds:.2} s");
+        if let Some(BatchCompletion { reason: titan_manager::FinishReason::Halted(_), cancelled, .. }) =
+            self.summary.completion
+        {
+            line.push_str(&format!(", halted with {cancelled} cancelled"));
         }
-        if let Some(reused) = delivered.map(|it| it.reused).filter(|reused| *reused > 0) {
-            text.push_str(&format!(", {reused} reused"));
+        if let Some(reused_tasks) =
+            delivery.map(|delivery| delivery.reused_tasks).filter(|reused_tasks| *reused_tasks > 0)
+        {
+            line.push_str(&format!(", {reused_tasks} reused"));
         }
         if self.summary.tally.retries > 0 {
-            text.push_str(&format!(", {} retried", self.summary.tally.retries));
+            line.push_str(&format!(", {} retried", self.summary.tally.retries));
         }
-        // If another process has done some of the work, the rate is unknown.
-        let report = delivered.and_then(|it| it.kernel_report).filter(|_| matches!(self.mode, RunMode::New));
+        // If an earlier run did some of the work, the rate is unknown.
+        let report = delivery.and_then(|delivery| delivery.kernel_report).filter(|_| matches!(self.mode, RunMode::New));
         for (name, total) in report.iter().flat_map(|report| &report.totals) {
-            text.push_str(&format!(", {}{name}/s", metric(*total as f64 / seconds.max(1e-9))));
+            line.push_str(&format!(", {}{name}/s", format_si(*total as f64 / seconds.max(1e-9))));
         }
-        text
+        line
     }
 
     fn failure_lines(&self) -> Vec<String> {
-        let Progress { monitor: Monitor { tally, names, .. }, examples, .. } = self.progress;
-        let kind = |kind: &FailureKind| {
-            let mut sorted = kind.tasks.clone();
-            sorted.sort_unstable();
-            let tasks: Vec<String> = sorted.iter().take(MAX_LISTED_TASKS).map(|task| names.label(*task)).collect();
-            let more = if kind.tasks.len() > MAX_LISTED_TASKS { ", …" } else { "" };
-            let plural = if kind.tasks.len() == 1 { "task" } else { "tasks" };
-            let hosts: Vec<String> = kind.hosts.iter().map(|host| printable(tally.name(*host))).collect();
+        let ProgressDisplay { monitor: BatchMonitor { tally, names, .. }, failure_examples, .. } = self.progress;
+        let format_group = |group: &FailureGroup| {
+            let mut sorted_tasks = group.tasks.clone();
+            sorted_tasks.sort_unstable();
+            let labels: Vec<String> =
+                sorted_tasks.iter().take(MAX_LISTED_TASKS).map(|task| names.label(*task)).collect();
+            let ellipsis = if group.tasks.len() > MAX_LISTED_TASKS { ", …" } else { "" };
+            let noun = if group.tasks.len() == 1 { "task" } else { "tasks" };
+            let hosts: Vec<String> = group.hosts.iter().map(|host| printable(tally.host_name(*host))).collect();
             let hosts = if hosts.is_empty() { String::new() } else { format!(" on {}", hosts.join(", ")) };
             let mut lines = vec![format!(
-                "  {} {plural} {}{hosts}: {} ({plural} {}{more})",
-                kind.tasks.len(),
-                kind.state(),
-                printable(&kind.reason) + if kind.is_varied { ", and similar errors" } else { "" },
-                tasks.join(", ")
+                "  {} {noun} {}{hosts}: {} ({noun} {}{ellipsis})",
+                group.tasks.len(),
+                group.state_name(),
+                printable(&group.reason) + if group.has_varying_reasons { ", and similar errors" } else { "" },
+                labels.join(", ")
             )];
-            let example = examples.of(&kind.reason).filter(|_| !kind.is_cancelled);
-            if let Some(Example { stderr, command, .. }) = example {
-                let last = stderr.lines().rfind(|line| !line.trim().is_empty());
-                lines.extend(
-                    last.map(|line| format!("    last line of stderr: {}", cut(&printable(line), MAX_EXCERPT_CHARS))),
-                );
-                let alone = sorted.first().and_then(|task| names.alone(*task));
-                let alone = alone.unwrap_or_else(|| cut(&printable(&command), MAX_COMMAND_CHARS));
-                lines.push(format!("    reproduce with: {alone}"));
+            let example = failure_examples.get(&group.reason).filter(|_| !group.is_cancelled);
+            if let Some(FailureExample { stderr, command, .. }) = example {
+                let last_line = stderr.lines().rfind(|line| !line.trim().is_empty());
+                lines.extend(last_line.map(|line| {
+                    format!("    last line of stderr: {}", truncate_chars(&printable(line), MAX_EXCERPT_CHARS))
+                }));
+                let rerun_command = sorted_tasks.first().and_then(|task| names.rerun_command(*task));
+                let rerun_command =
+                    rerun_command.unwrap_or_else(|| truncate_chars(&printable(&command), MAX_COMMAND_CHARS));
+                lines.push(format!("    reproduce with: {rerun_command}"));
             }
             lines.join("\n")
         };
-        tally.failures.iter().map(kind).collect()
+        tally.failures.iter().map(format_group).collect()
     }
 }
 
-fn outputs_named(outputs: &[PathBuf]) -> String {
-    let named: Vec<String> =
-        outputs.iter().take(MAX_NAMED_OUTPUTS).map(|path| printable(&path.to_string_lossy())).collect();
-    match outputs.len() - named.len() {
-        0 => named.join(", "),
-        more => format!("{} and {}", named.join(", "), counted(more as u64, "more file")),
+fn format_outputs(outputs: &[PathBuf]) -> String {
+    let names: Vec<String> =
+        outputs.iter().take(MAX_LISTED_OUTPUTS).map(|path| printable(&path.to_string_lossy())).collect();
+    match outputs.len() - names.len() {
+        0 => names.join(", "),
+        remaining => format!("{} and {}", names.join(", "), pluralize(remaining as u64, "more file")),
     }
 }
 
-/// Formats a number in three digits or so with a metric prefix.
-fn metric(value: f64) -> String {
+/// Formats a number with one decimal and an SI prefix, as in `1.2 M`.
+fn format_si(value: f64) -> String {
     let (scaled, prefix) = match value {
         v if v >= 1e9 => (v / 1e9, "G"),
         v if v >= 1e6 => (v / 1e6, "M"),
@@ -157,9 +164,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rates_are_short() {
-        assert_eq!(metric(1_234_567.0), "1.2 M");
-        assert_eq!(metric(9.0e9), "9.0 G");
-        assert_eq!(metric(19.24), "19.2 ");
+    fn rates_use_si_prefixes() {
+        assert_eq!(format_si(1_234_567.0), "1.2 M");
+        assert_eq!(format_si(9.0e9), "9.0 G");
+        assert_eq!(format_si(19.24), "19.2 ");
     }
 }

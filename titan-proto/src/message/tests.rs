@@ -1,30 +1,32 @@
-//! The encoded form of the messages, and the limits on it.
+//! Tests of the wire format and size limits of messages.
+//!
+//! If one of the golden encodings changes, [`crate::PROTOCOL_VERSION`] must be incremented.
 
 use super::*;
 use crate::codec::{CodecError, MAX_MESSAGE_BYTES, decode, encode};
-use crate::command::{Blank, CommandJob, CommandTask, ProcessEnd, Secret, Word, Workdir};
-use crate::files::{BlobId, Content, Entry, EntryKind, FileSet, OutputPattern};
+use crate::command::{AgentPlaceholder, CommandArg, CommandJob, CommandTask, ProcessExit, Secret, TaskWorkdir};
+use crate::files::{BlobId, ContentSource, FileEntry, FileEntryKind, FileSetId, OutputPattern};
 use crate::id::{AttemptId, Epoch, JobId, TaskId};
-use crate::service::{Alive, Check, Endpoint, Port, Service};
+use crate::service::{LivenessProbe, ServiceConfig, ServiceEndpoint, ServicePort, ServiceProbe};
 
 fn attempt() -> AttemptId {
     AttemptId { epoch: Epoch(1), number: 2 }
 }
 
-fn configure() -> Configure {
+fn session_config() -> SessionConfig {
     let batch = "b".to_owned();
     let host = "h".to_owned();
-    Configure {
+    SessionConfig {
         batch,
         host,
         slots: 2,
         heartbeat_ms: 3,
         lease_ms: 4,
-        ends_with_channel: false,
+        exits_on_disconnect: false,
         cache_bytes: 5,
         reports_load: true,
-        kept_key: 6,
-        time_left_ms: None,
+        retention_key: 6,
+        remaining_time_ms: None,
         declared_gpus: None,
         reports_gpus: false,
     }
@@ -33,18 +35,18 @@ fn configure() -> Configure {
 fn command_job() -> CommandJob {
     CommandJob {
         name: "j".into(),
-        env: vec![(vec![1], Secret(Word::from(&[2][..])))],
+        env: vec![(vec![1], Secret(CommandArg::from(&[2][..])))],
         setup: Some(Secret(vec![3])),
-        workdir: Workdir::Folder(vec![4]),
+        workdir: TaskWorkdir::Path(vec![4]),
         timeout_ms: 5,
         kill_after_ms: 6,
         nice: 7,
         cpus: 8,
         memory_bytes: 9,
         resources: vec![("r".into(), 10)],
-        captures: true,
+        captures_output: true,
         service: Some(Box::new(service())),
-        needs: vec!["s".into()],
+        required_services: vec!["s".into()],
         setup_has_inputs: true,
         project: Some(crate::command::ProjectId(13)),
         venv: Some(crate::files::BlobId([11; 32])),
@@ -52,164 +54,183 @@ fn command_job() -> CommandJob {
     }
 }
 
-fn service() -> Service {
-    Service {
-        ports: vec![Port { name: "p".into(), number: 1 }],
-        is_shared: true,
-        ready: Check::Http { port: "p".into(), path: "/".into(), status: 2 },
-        ready_within_ms: 3,
-        alive: Some(Alive { check: Check::Connect("p".into()), every_ms: 4, tries: 5 }),
+fn service() -> ServiceConfig {
+    ServiceConfig {
+        ports: vec![ServicePort { name: "p".into(), number: 1 }],
+        is_remotely_reachable: true,
+        readiness_probe: ServiceProbe::Http { port: "p".into(), path: "/".into(), status: 2 },
+        ready_timeout_ms: 3,
+        liveness_probe: Some(LivenessProbe {
+            probe: ServiceProbe::Connect("p".into()),
+            interval_ms: 4,
+            failure_threshold: 5,
+        }),
         stop_signal: 6,
     }
 }
 
-fn endpoint() -> Endpoint {
-    Endpoint { address: [127, 0, 0, 1].into(), ports: vec![("p".into(), 7)] }
+fn endpoint() -> ServiceEndpoint {
+    ServiceEndpoint { address: [127, 0, 0, 1].into(), ports: vec![("p".into(), 7)] }
 }
 
 fn command_task() -> CommandTask {
-    let words = vec![Word { text: vec![1], blanks: vec![(2, Blank::Slot)] }];
+    let args = vec![CommandArg { text: vec![1], placeholders: vec![(2, AgentPlaceholder::Slot)] }];
     let outputs = vec![OutputPattern { text: vec![6], is_glob: true }];
-    let inputs = vec![FileSet::Job(JobId(7)), FileSet::Attempt(attempt())];
+    let inputs = vec![FileSetId::Job(JobId(7)), FileSetId::Attempt(attempt())];
     CommandTask {
-        words,
+        args,
         number: 9,
-        env: vec![(vec![3], Secret(Word::from(&[4][..])))],
-        folder: None,
+        env: vec![(vec![3], Secret(CommandArg::from(&[4][..])))],
+        workdir: None,
         stdin: Some(vec![5]),
         inputs,
         outputs,
-        checkpoint: Some(crate::command::Checkpoint { path: vec![8], interval_ms: 10 }),
+        checkpoint: Some(crate::command::CheckpointConfig { path: vec![8], interval_ms: 10 }),
     }
 }
 
-fn entries() -> Vec<Entry> {
-    let entry = |kind| Entry { place: vec![1], mode: 2, mtime_ns: 3, kind };
-    let file = |content| EntryKind::File { bytes: 4, content };
+fn entries() -> Vec<FileEntry> {
+    let entry = |kind| FileEntry { path: vec![1], mode: 2, mtime_ns: 3, kind };
+    let file = |content| FileEntryKind::File { bytes: 4, content };
     vec![
-        entry(file(Content::Blob(BlobId([5; 32])))),
-        entry(file(Content::Here(vec![6]))),
-        entry(file(Content::Follows)),
-        entry(EntryKind::Folder),
-        entry(EntryKind::Link { target: vec![7] }),
+        entry(file(ContentSource::Blob(BlobId([5; 32])))),
+        entry(file(ContentSource::LocalFile(vec![6]))),
+        entry(file(ContentSource::Inline)),
+        entry(FileEntryKind::Directory),
+        entry(FileEntryKind::Symlink { target: vec![7] }),
     ]
 }
 
-fn process() -> Option<ProcessEnd> {
-    Some(ProcessEnd { exit: Some(1), signal: Some(2), wall_us: 3, cpu_us: 4, max_rss_bytes: 5 })
+fn process_exit() -> Option<ProcessExit> {
+    Some(ProcessExit { exit_code: Some(1), signal: Some(2), wall_us: 3, cpu_us: 4, max_rss_bytes: 5 })
 }
 
-fn hex(bytes: &[u8]) -> String {
+fn to_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[test]
-fn messages_to_agents_keep_their_bytes_within_a_protocol_version() {
+fn to_agent_encoding_is_stable() {
     let attempt = attempt();
     let task = TaskId { job: JobId(3), index: 4 };
-    let work = Work::Kernel { name: "m".into(), params: vec![9], timeout_ms: 0 };
+    let payload = JobPayload::Kernel { name: "m".into(), params: vec![9], timeout_ms: 0 };
     let golden = [
         (
-            ToAgent::Configure(configure()),
+            ToAgent::Configure(session_config()),
             "000000000100000000000000620100000000000000680200000003000000000000000400000000000000000500000000000000010600000000000000000000",
         ),
         (
-            ToAgent::Job { job: JobId(3), work },
+            ToAgent::DefineJob { job: JobId(3), payload },
             "01000000030000000000000001000000000000006d0100000000000000090000000000000000",
         ),
         (
-            ToAgent::Start { attempt, task, tried: 5, part: Part::OfJob },
+            ToAgent::Start { attempt, task, attempt_count: 5, payload: TaskPayload::JobKernel },
             "02000000010000000200000003000000040000000500000000000000",
         ),
         (
-            ToAgent::Start { attempt, task, tried: 5, part: Part::Run { params: vec![1], index: 2 } },
+            ToAgent::Start {
+                attempt,
+                task,
+                attempt_count: 5,
+                payload: TaskPayload::KernelRun { params: vec![1], index: 2 },
+            },
             "0200000001000000020000000300000004000000050000000100000001000000000000000102000000",
         ),
         (
-            ToAgent::Start { attempt, task, tried: 5, part: Part::Command(Box::new(command_task())) },
+            ToAgent::Start { attempt, task, attempt_count: 5, payload: TaskPayload::Command(Box::new(command_task())) },
             "02000000010000000200000003000000040000000500000002000000010000000000000001000000000000000101000000000000000200000000000000090000000000000001000000000000000100000000000000030100000000000000040000000000000000000101000000000000000502000000000000000000000007000000010000000100000002000000010000000000000001000000000000000601010100000000000000080a00000000000000",
         ),
         (
-            ToAgent::Job { job: JobId(3), work: Work::Command(command_job()) },
+            ToAgent::DefineJob { job: JobId(3), payload: JobPayload::Command(command_job()) },
             "01000000030000000100000001000000000000006a010000000000000001000000000000000101000000000000000200000000000000000101000000000000000301010d00000000000000010b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b01000000010000000000000004050000000000000006000000000000000700000008000000090000000000000001000000000000000100000000000000720a0000000c000000010101000000000000000100000000000000700100010200000001000000000000007001000000000000002f020003000000000000000101000000010000000000000070040000000000000005000000060000000100000000000000010000000000000073",
         ),
         (ToAgent::Recall { attempt }, "030000000100000002000000"),
-        (ToAgent::Adopt { attempt, task, have: 7 }, "08000000010000000200000003000000040000000700000000000000"),
+        (
+            ToAgent::Adopt { attempt, task, received_bytes: 7 },
+            "08000000010000000200000003000000040000000700000000000000",
+        ),
         (ToAgent::Forget { attempt }, "090000000100000002000000"),
         (ToAgent::Cancel { attempt }, "040000000100000002000000"),
         (ToAgent::Acknowledge { attempt }, "050000000100000002000000"),
         (
-            ToAgent::Files { set: FileSet::Job(JobId(3)), entries: entries() },
+            ToAgent::Files { set: FileSetId::Job(JobId(3)), entries: entries() },
             "060000000000000003000000050000000000000001000000000000000102000000030000000000000000000000040000000000000000000000050505050505050505050505050505050505050505050505050505050505050501000000000000000102000000030000000000000000000000040000000000000001000000010000000000000006010000000000000001020000000300000000000000000000000400000000000000020000000100000000000000010200000003000000000000000100000001000000000000000102000000030000000000000002000000010000000000000007",
         ),
         (
-            ToAgent::Serving { service: "s".into(), endpoints: vec![endpoint()] },
+            ToAgent::ServiceEndpoints { service: "s".into(), endpoints: vec![endpoint()] },
             "0a0000000100000000000000730100000000000000000000007f00000101000000000000000100000000000000700700",
         ),
         (ToAgent::Retire { attempt }, "0b0000000100000002000000"),
-        (ToAgent::Slots { slots: 3 }, "0c00000003000000"),
-        (ToAgent::Piece { stream: 1, failure: Some("x".into()) }, "07000000010000000000000001010000000000000078"),
+        (ToAgent::SetSlots { slots: 3 }, "0c00000003000000"),
+        (
+            ToAgent::BlobChunkSent { stream: 1, failure: Some("x".into()) },
+            "07000000010000000000000001010000000000000078",
+        ),
     ];
-    for (message, bytes) in golden {
-        assert_eq!(hex(&encode(&message).unwrap()), bytes, "{message:?}");
+    for (message, expected_hex) in golden {
+        assert_eq!(to_hex(&encode(&message).unwrap()), expected_hex, "{message:?}");
         assert_eq!(decode::<ToAgent>(&encode(&message).unwrap()).unwrap(), message);
     }
 }
 
 #[test]
-fn messages_to_managers_keep_their_bytes_within_a_protocol_version() {
+fn to_manager_encoding_is_stable() {
     let attempt = attempt();
     let task = TaskId { job: JobId(3), index: 4 };
-    let held = vec![Held { attempt, task, state: HeldState::Stops, from: 5 }];
-    let completed = Outcome::Completed(ResultSummary { bytes: 5, crc: 6, compute_us: 7 });
+    let attempts = vec![HeldAttempt { attempt, task, state: HeldAttemptState::Stopping, first_offset: 5 }];
+    let completed = AttemptOutcome::Completed(ResultSummary { bytes: 5, crc: 6, compute_us: 7 });
     let golden = [
         (ToManager::Started { attempt }, "000000000100000002000000"),
         (
-            ToManager::Finished { attempt, outcome: completed, process: process() },
+            ToManager::Finished { attempt, outcome: completed, process: process_exit() },
             "0100000001000000020000000000000005000000000000000600000007000000000000000101010000000102000000030000000000000004000000000000000500000000000000",
         ),
         (
-            ToManager::Finished { attempt, outcome: Outcome::failed("x"), process: None },
+            ToManager::Finished { attempt, outcome: AttemptOutcome::failed("x"), process: None },
             "01000000010000000200000001000000010000000000000078000000000000",
         ),
         (
-            ToManager::Finished { attempt, outcome: Outcome::Cancelled, process: None },
+            ToManager::Finished { attempt, outcome: AttemptOutcome::Cancelled, process: None },
             "0100000001000000020000000200000000",
         ),
         (ToManager::Recalled { attempt }, "020000000100000002000000"),
-        (ToManager::Holds { held }, "06000000010000000000000001000000020000000300000004000000010000000500000000000000"),
-        (ToManager::Room { tasks: 1, reason: "x".into() }, "0700000001000000010000000000000078"),
-        (ToManager::Left { task, names: "a".into() }, "080000000300000004000000010000000000000061"),
         (
-            ToManager::Ready { attempt, endpoint: endpoint() },
+            ToManager::HeldAttempts { attempts },
+            "06000000010000000000000001000000020000000300000004000000010000000500000000000000",
+        ),
+        (ToManager::CapacityChanged { max_tasks: 1, reason: "x".into() }, "0700000001000000010000000000000078"),
+        (ToManager::LeftoverProcesses { task, programs: "a".into() }, "080000000300000004000000010000000000000061"),
+        (
+            ToManager::ReplicaReady { attempt, endpoint: endpoint() },
             "090000000100000002000000000000007f00000101000000000000000100000000000000700700",
         ),
         (
-            ToManager::Wrote { task, text: vec![8], missing: 9 },
+            ToManager::ReplicaOutput { task, text: vec![8], dropped_bytes: 9 },
             "0a00000003000000040000000100000000000000080900000000000000",
         ),
         (ToManager::AlreadyStarted { attempt }, "030000000100000002000000"),
         (ToManager::Load { load_hundredths: 1, free_memory_bytes: 2 }, "04000000010000000200000000000000"),
         (
-            ToManager::Want { stream: 1, blob: BlobId([2; 32]), offset: 3, bytes: 4 },
+            ToManager::RequestBlobChunk { stream: 1, blob: BlobId([2; 32]), offset: 3, bytes: 4 },
             "050000000100000000000000020202020202020202020202020202020202020202020202020202020202020203000000000000000400000000000000",
         ),
     ];
-    for (message, bytes) in golden {
-        assert_eq!(hex(&encode(&message).unwrap()), bytes, "{message:?}");
+    for (message, expected_hex) in golden {
+        assert_eq!(to_hex(&encode(&message).unwrap()), expected_hex, "{message:?}");
         assert_eq!(decode::<ToManager>(&encode(&message).unwrap()).unwrap(), message);
     }
 }
 
 #[test]
-fn bytes_after_a_message_are_an_error() {
+fn trailing_bytes_are_rejected() {
     let mut bytes = encode(&ToAgent::Recall { attempt: attempt() }).unwrap();
     bytes.push(0);
-    assert!(matches!(decode::<ToAgent>(&bytes), Err(CodecError::Trailing { extra: 1 })));
+    assert!(matches!(decode::<ToAgent>(&bytes), Err(CodecError::TrailingBytes { extra: 1 })));
 }
 
 #[test]
-fn a_length_beyond_the_limit_is_an_error_and_no_allocation() {
+fn oversized_length_prefix_is_rejected_without_allocating() {
+    // The start of a kernel job definition, up to the length prefix of the kernel's name.
     let mut bytes = vec![1, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0];
     bytes.extend(u64::MAX.to_le_bytes());
     assert!(matches!(decode::<ToAgent>(&bytes), Err(CodecError::Decode { .. })));
@@ -219,7 +240,7 @@ fn a_length_beyond_the_limit_is_an_error_and_no_allocation() {
 }
 
 #[test]
-fn a_message_beyond_the_limit_is_refused_before_it_is_sent() {
-    let work = Work::Kernel { name: "m".into(), params: vec![0; MAX_MESSAGE_BYTES], timeout_ms: 0 };
-    assert!(matches!(encode(&ToAgent::Job { job: JobId(0), work }), Err(CodecError::Encode { .. })));
+fn oversized_message_fails_to_encode() {
+    let payload = JobPayload::Kernel { name: "m".into(), params: vec![0; MAX_MESSAGE_BYTES], timeout_ms: 0 };
+    assert!(matches!(encode(&ToAgent::DefineJob { job: JobId(0), payload }), Err(CodecError::Encode { .. })));
 }

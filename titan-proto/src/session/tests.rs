@@ -1,50 +1,50 @@
-//! Two sessions joined by connections that drop.
+//! Tests that connect two sessions over a simulated, unreliable link.
 
 use proptest::prelude::*;
 
 use super::*;
-use crate::frame::{Decoder, Received};
+use crate::frame::{FrameDecoder, WireItem};
 
-const HEARTBEAT: Duration = Duration::from_secs(10);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 
-struct Side {
+struct TestPeer {
     session: Session,
-    decoder: Decoder,
-    control: Vec<Vec<u8>>,
-    bulk: Vec<u8>,
+    decoder: FrameDecoder,
+    received_messages: Vec<Vec<u8>>,
+    received_bulk: Vec<u8>,
 }
 
-impl Side {
+impl TestPeer {
     fn new() -> Self {
-        let session = Session::new(Timestamp::default(), HEARTBEAT);
-        Self { session, decoder: Decoder::default(), control: Vec::new(), bulk: Vec::new() }
+        let session = Session::new(Timestamp::default(), HEARTBEAT_INTERVAL);
+        Self { session, decoder: FrameDecoder::default(), received_messages: Vec::new(), received_bulk: Vec::new() }
     }
 
     fn receive(&mut self, now: Timestamp, bytes: &[u8]) {
         self.decoder.push(bytes);
-        while let Some(Received::Frame(frame)) = self.decoder.next_frame().unwrap() {
+        while let Some(WireItem::Frame(frame)) = self.decoder.next_frame().unwrap() {
             match self.session.on_frame(now, frame).unwrap() {
-                Incoming::Control(message) => self.control.push(message.to_vec()),
-                Incoming::Bulk { data, .. } => self.bulk.extend(data),
-                Incoming::Heartbeat => {}
+                IncomingPayload::Control(message) => self.received_messages.push(message.to_vec()),
+                IncomingPayload::Bulk { data, .. } => self.received_bulk.extend(data),
+                IncomingPayload::Heartbeat => {}
             }
         }
     }
 }
 
-struct Pair {
+struct SessionPair {
     now: Timestamp,
-    manager: Side,
-    agent: Side,
+    manager: TestPeer,
+    agent: TestPeer,
 }
 
-impl Pair {
+impl SessionPair {
     fn new() -> Self {
-        Self { now: Timestamp::default(), manager: Side::new(), agent: Side::new() }
+        Self { now: Timestamp::default(), manager: TestPeer::new(), agent: TestPeer::new() }
     }
 
-    /// Exchanges until nobody has anything to say.
-    fn drive(&mut self) {
+    /// Exchanges frames until neither side has anything to send.
+    fn run_until_idle(&mut self) {
         loop {
             self.now = self.now + Duration::from_millis(1);
             let to_agent = self.manager.session.poll_transmit(self.now);
@@ -57,20 +57,20 @@ impl Pair {
         }
     }
 
-    /// Loses what is in flight and connects again.
+    /// Drops all bytes in flight and resumes both sessions.
     fn reconnect(&mut self) {
-        let manager_seen = self.manager.session.last_seen();
-        let agent_seen = self.agent.session.last_seen();
-        self.manager.decoder = Decoder::default();
-        self.agent.decoder = Decoder::default();
-        self.manager.session.resume(self.now, agent_seen).unwrap();
-        self.agent.session.resume(self.now, manager_seen).unwrap();
+        let manager_last_received = self.manager.session.last_received();
+        let agent_last_received = self.agent.session.last_received();
+        self.manager.decoder = FrameDecoder::default();
+        self.agent.decoder = FrameDecoder::default();
+        self.manager.session.resume(self.now, agent_last_received).unwrap();
+        self.agent.session.resume(self.now, manager_last_received).unwrap();
     }
 }
 
 #[test]
-fn the_message_after_a_stream_comes_after_its_last_byte() {
-    let mut pair = Pair::new();
+fn trailer_arrives_after_last_byte_of_stream() {
+    let mut pair = SessionPair::new();
     let data: Vec<u8> = (0..200_000u32).map(|i| i as u8).collect();
     pair.agent.session.send_bulk(7, data.clone().into(), b"done".to_vec());
     pair.agent.session.send_bulk(8, Bytes::new(), b"empty".to_vec());
@@ -78,27 +78,27 @@ fn the_message_after_a_stream_comes_after_its_last_byte() {
         pair.now = pair.now + Duration::from_millis(1);
         let Some(bytes) = pair.agent.session.poll_transmit(pair.now) else { break };
         pair.manager.receive(pair.now, &bytes);
-        assert_eq!(pair.manager.control.is_empty(), pair.manager.bulk.len() < data.len());
-        let acknowledgement = pair.manager.session.poll_transmit(pair.now).unwrap_or_default();
-        pair.agent.receive(pair.now, &acknowledgement);
+        assert_eq!(pair.manager.received_messages.is_empty(), pair.manager.received_bulk.len() < data.len());
+        let ack = pair.manager.session.poll_transmit(pair.now).unwrap_or_default();
+        pair.agent.receive(pair.now, &ack);
     }
-    assert_eq!(pair.manager.bulk, data);
-    assert_eq!(pair.manager.control, [b"done".to_vec(), b"empty".to_vec()]);
+    assert_eq!(pair.manager.received_bulk, data);
+    assert_eq!(pair.manager.received_messages, [b"done".to_vec(), b"empty".to_vec()]);
 }
 
 #[test]
-fn control_passes_bulk_that_waits() {
-    let mut pair = Pair::new();
+fn control_message_overtakes_queued_bulk_data() {
+    let mut pair = SessionPair::new();
     pair.agent.session.send_bulk(7, vec![0; 10 << 20].into(), b"done".to_vec());
     while pair.agent.session.poll_transmit(pair.now).is_some() {}
     pair.agent.session.send(b"urgent".to_vec());
-    let bytes = pair.agent.session.poll_transmit(pair.now).expect("control needs no window");
+    let bytes = pair.agent.session.poll_transmit(pair.now).expect("control messages bypass the pacer");
     assert!(bytes.windows(6).any(|window| window == b"urgent"));
 }
 
 #[test]
-fn silence_ends_with_a_heartbeat() {
-    let mut session = Session::new(Timestamp::default(), HEARTBEAT);
+fn idle_session_sends_heartbeat_at_deadline() {
+    let mut session = Session::new(Timestamp::default(), HEARTBEAT_INTERVAL);
     assert_eq!(session.poll_transmit(Timestamp::from_micros(9_999_999)), None);
     let deadline = session.next_deadline();
     assert_eq!(deadline, Timestamp::from_micros(10_000_000));
@@ -107,125 +107,130 @@ fn silence_ends_with_a_heartbeat() {
 }
 
 #[test]
-fn a_side_that_only_acknowledges_still_sends_heartbeats() {
-    let mut pair = Pair::new();
+fn sending_acks_does_not_suppress_heartbeats() {
+    let mut pair = SessionPair::new();
     for _ in 0..4 {
-        pair.now = pair.now + HEARTBEAT / 2;
+        pair.now = pair.now + HEARTBEAT_INTERVAL / 2;
         pair.manager.session.send(b"message".to_vec());
-        pair.drive();
+        pair.run_until_idle();
     }
-    assert!(pair.agent.session.last_answered().is_some_and(|at| pair.now.since(at) <= HEARTBEAT));
+    assert!(
+        pair.agent.session.last_acked_send_time().is_some_and(|sent_at| pair.now.since(sent_at) <= HEARTBEAT_INTERVAL)
+    );
 }
 
 #[test]
-fn an_answer_tells_when_the_other_side_was_there_however_late_it_comes() {
-    let mut pair = Pair::new();
-    let beat_at = pair.agent.session.next_deadline();
-    let beat = pair.agent.session.poll_transmit(beat_at).unwrap();
-    pair.manager.receive(beat_at, &beat);
-    assert!(pair.manager.control.is_empty(), "it is no message");
-    let answer = pair.manager.session.poll_transmit(beat_at).unwrap();
-    assert_eq!(pair.agent.session.last_answered(), None);
-    pair.agent.receive(beat_at + Duration::from_secs(3_600), &answer);
-    assert_eq!(pair.agent.session.last_answered(), Some(beat_at));
+fn delayed_ack_reports_original_send_time() {
+    let mut pair = SessionPair::new();
+    let heartbeat_at = pair.agent.session.next_deadline();
+    let heartbeat = pair.agent.session.poll_transmit(heartbeat_at).unwrap();
+    pair.manager.receive(heartbeat_at, &heartbeat);
+    assert!(pair.manager.received_messages.is_empty(), "a heartbeat is not delivered as a message");
+    let ack = pair.manager.session.poll_transmit(heartbeat_at).unwrap();
+    assert_eq!(pair.agent.session.last_acked_send_time(), None);
+    pair.agent.receive(heartbeat_at + Duration::from_secs(3_600), &ack);
+    assert_eq!(pair.agent.session.last_acked_send_time(), Some(heartbeat_at));
 }
 
 #[test]
-fn a_gap_a_repeat_and_a_false_acknowledgement_end_the_connection() {
+fn protocol_violations_are_rejected() {
     let frame =
-        |sequence, acknowledged| Frame { kind: FrameKind::Control, sequence, acknowledged, payload: Bytes::new() };
-    let mut session = Session::new(Timestamp::default(), HEARTBEAT);
+        |sequence, ack_sequence| Frame { kind: FrameKind::Control, sequence, ack_sequence, payload: Bytes::new() };
+    let mut session = Session::new(Timestamp::default(), HEARTBEAT_INTERVAL);
     let now = Timestamp::default();
+    // A gap in the sequence, a duplicate frame, an ack for an unsent frame and a bulk frame without a stream ID.
     assert_eq!(session.on_frame(now, frame(2, 0)), Err(SessionError::OutOfOrder { expected: 1, got: 2 }));
     assert!(session.on_frame(now, frame(1, 0)).is_ok());
     assert_eq!(session.on_frame(now, frame(1, 0)), Err(SessionError::OutOfOrder { expected: 2, got: 1 }));
-    assert_eq!(session.on_frame(now, frame(2, 1)), Err(SessionError::NeverSent { got: 1, sent: 0 }));
-    let short = Frame { kind: FrameKind::Bulk, sequence: 2, acknowledged: 0, payload: vec![1, 2].into() };
-    assert_eq!(session.on_frame(now, short), Err(SessionError::NoStream { bytes: 2 }));
+    assert_eq!(session.on_frame(now, frame(2, 1)), Err(SessionError::AckTooHigh { got: 1, sent: 0 }));
+    let truncated_frame = Frame { kind: FrameKind::Bulk, sequence: 2, ack_sequence: 0, payload: vec![1, 2].into() };
+    assert_eq!(session.on_frame(now, truncated_frame), Err(SessionError::MissingStreamId { bytes: 2 }));
 }
 
 #[test]
-fn a_peer_that_forgot_what_it_acknowledged_is_refused() {
-    let mut pair = Pair::new();
+fn resume_rejects_regressed_ack() {
+    let mut pair = SessionPair::new();
     pair.manager.session.send(b"one".to_vec());
-    pair.drive();
-    assert_eq!(pair.manager.session.resume(pair.now, 0), Err(SessionError::Forgotten { seen: 0 }));
+    pair.run_until_idle();
+    assert_eq!(pair.manager.session.resume(pair.now, 0), Err(SessionError::AckRegressed { seen: 0 }));
 }
 
 #[test]
-fn a_goodbye_goes_first_and_last() {
-    let mut session = Session::new(Timestamp::default(), HEARTBEAT);
+fn goodbye_preempts_queued_messages() {
+    let mut session = Session::new(Timestamp::default(), HEARTBEAT_INTERVAL);
     session.send(b"late".to_vec());
-    session.say_goodbye();
+    session.send_goodbye();
     assert_eq!(session.poll_transmit(Timestamp::default()), Some(GOODBYE.to_vec()));
     assert_eq!(session.poll_transmit(Timestamp::default()), None);
-    assert!(session.said_goodbye());
+    assert!(session.has_sent_goodbye());
 }
 
 #[derive(Debug, Clone)]
-enum Step {
-    ManagerSays,
-    AgentSays,
+enum SessionStep {
+    ManagerSends,
+    AgentSends,
     AgentSendsBulk(u16),
-    ToAgent { lost: bool },
-    ToManager { lost: bool },
+    TransmitToAgent { is_lost: bool },
+    TransmitToManager { is_lost: bool },
     Reconnect,
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn step() -> impl Strategy<Value = SessionStep> {
     prop_oneof![
-        Just(Step::ManagerSays),
-        Just(Step::AgentSays),
-        any::<u16>().prop_map(Step::AgentSendsBulk),
-        any::<bool>().prop_map(|lost| Step::ToAgent { lost }),
-        any::<bool>().prop_map(|lost| Step::ToManager { lost }),
-        Just(Step::Reconnect),
+        Just(SessionStep::ManagerSends),
+        Just(SessionStep::AgentSends),
+        any::<u16>().prop_map(SessionStep::AgentSendsBulk),
+        any::<bool>().prop_map(|is_lost| SessionStep::TransmitToAgent { is_lost }),
+        any::<bool>().prop_map(|is_lost| SessionStep::TransmitToManager { is_lost }),
+        Just(SessionStep::Reconnect),
     ]
 }
 
 proptest! {
-    /// A loss is only possible together with the end of the connection, so it is followed by a reconnect.
+    /// A connection only loses data when it breaks, so every loss is followed by a reconnect.
     #[test]
-    fn everything_arrives_exactly_once_over_connections_that_drop(
+    fn delivery_is_exactly_once_across_reconnects(
         steps in proptest::collection::vec(step(), 1..80)
     ) {
-        let mut pair = Pair::new();
-        let (mut said_by_manager, mut said_by_agent, mut bulk) = (Vec::new(), Vec::new(), Vec::new());
-        for (number, step) in steps.into_iter().enumerate() {
+        let mut pair = SessionPair::new();
+        let mut manager_messages = Vec::new();
+        let mut agent_messages = Vec::new();
+        let mut agent_bulk = Vec::new();
+        for (index, step) in steps.into_iter().enumerate() {
             pair.now = pair.now + Duration::from_millis(3);
-            let message = vec![number as u8];
+            let message = vec![index as u8];
             match step {
-                Step::ManagerSays => {
+                SessionStep::ManagerSends => {
                     pair.manager.session.send(message.clone());
-                    said_by_manager.push(message);
+                    manager_messages.push(message);
                 }
-                Step::AgentSays => {
+                SessionStep::AgentSends => {
                     pair.agent.session.send(message.clone());
-                    said_by_agent.push(message);
+                    agent_messages.push(message);
                 }
-                Step::AgentSendsBulk(length) => {
-                    let data = vec![number as u8; usize::from(length)];
-                    bulk.extend(&data);
-                    pair.agent.session.send_bulk(number as u64, data.into(), message.clone());
-                    said_by_agent.push(message);
+                SessionStep::AgentSendsBulk(length) => {
+                    let data = vec![index as u8; usize::from(length)];
+                    agent_bulk.extend(&data);
+                    pair.agent.session.send_bulk(index as u64, data.into(), message.clone());
+                    agent_messages.push(message);
                 }
-                Step::ToAgent { lost } => {
+                SessionStep::TransmitToAgent { is_lost } => {
                     let bytes = pair.manager.session.poll_transmit(pair.now).unwrap_or_default();
-                    if lost { pair.reconnect() } else { pair.agent.receive(pair.now, &bytes) }
+                    if is_lost { pair.reconnect() } else { pair.agent.receive(pair.now, &bytes) }
                 }
-                Step::ToManager { lost } => {
+                SessionStep::TransmitToManager { is_lost } => {
                     let bytes = pair.agent.session.poll_transmit(pair.now).unwrap_or_default();
-                    if lost { pair.reconnect() } else { pair.manager.receive(pair.now, &bytes) }
+                    if is_lost { pair.reconnect() } else { pair.manager.receive(pair.now, &bytes) }
                 }
-                Step::Reconnect => pair.reconnect(),
+                SessionStep::Reconnect => pair.reconnect(),
             }
         }
-        pair.drive();
-        prop_assert_eq!(pair.agent.control, said_by_manager);
-        pair.manager.control.sort();
-        said_by_agent.sort();
-        prop_assert_eq!(pair.manager.control, said_by_agent);
-        prop_assert_eq!(pair.manager.bulk, bulk);
+        pair.run_until_idle();
+        prop_assert_eq!(pair.agent.received_messages, manager_messages);
+        pair.manager.received_messages.sort();
+        agent_messages.sort();
+        prop_assert_eq!(pair.manager.received_messages, agent_messages);
+        prop_assert_eq!(pair.manager.received_bulk, agent_bulk);
         prop_assert!(pair.manager.session.is_idle() && pair.agent.session.is_idle());
     }
 }

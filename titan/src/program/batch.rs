@@ -1,4 +1,4 @@
-//! A stored batch: its status, and the operations that continue, move or cancel it.
+//! Inspects, resumes, detaches, attaches to and cancels a stored batch.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -6,19 +6,19 @@ use std::sync::{Arc, mpsc};
 
 use titan_config::Error;
 use titan_config::cluster::Cluster;
-use titan_control::client::Placement;
+use titan_control::client::ReplicaPlacement;
 use titan_engine::runtime::block_on;
-use titan_engine::sinks::deferred::NoReporter;
-use titan_lifecycle::{BatchHandle, OpenBatch, ResumeOptions, Resumption};
-use titan_project::fetch::Fetch;
-use titan_spec::batch::{Batch as BatchSpec, Choice};
+use titan_engine::sinks::deferred::NoopReporter;
+use titan_lifecycle::{BatchHandle, OpenBatch, ResumeOptions, ResumeOutcome};
+use titan_project::fetch::FetchRequest;
+use titan_spec::batch::{Batch as BatchSpec, StoredHostRequest};
 use titan_spec::hosts::HostSelection;
-use titan_store::ended::{self, EndMark};
-use titan_store::specification::Specification;
+use titan_store::end_marker::{self, EndMarker};
+use titan_store::specification::BatchSpecification;
 
-use super::running::{Startable, outside_runtime};
-use super::warnings::Warnings;
-use super::{BatchError, Run, check_ready};
+use super::runner::{BatchRunner, outside_runtime};
+use super::warnings::WarningCollector;
+use super::{BatchError, Run, check_cluster};
 
 /// The state of a batch, as `titan status` shows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,11 +26,11 @@ use super::{BatchError, Run, check_ready};
 pub enum BatchState {
     /// A local process or the hosts are running the batch.
     Running,
-    /// The batch has stopped, and [`Batch::resume`] continues it.
+    /// The batch stopped before it finished. [`Batch::resume`] continues it.
     Interrupted,
     /// All tasks succeeded.
     Completed,
-    /// The batch has finished with failures, which [`Batch::retry_failed`] runs again.
+    /// The batch finished with failed tasks. [`Batch::retry_failed`] runs them again.
     Failed,
     /// The batch was cancelled, and runs no more tasks.
     Cancelled,
@@ -42,9 +42,9 @@ pub enum BatchState {
 pub struct BatchStatus {
     /// The state of the batch.
     pub state: BatchState,
-    /// Whether the batch is on its hosts, which keep its results for [`Batch::attach`].
+    /// Whether the batch is managed by its hosts, which store its results until [`Batch::attach`] downloads them.
     pub is_detached: bool,
-    /// The number of tasks that are known so far.
+    /// The number of tasks known so far.
     pub total: u64,
     /// The number of completed tasks.
     pub completed: u64,
@@ -52,15 +52,15 @@ pub struct BatchStatus {
     pub failed: u64,
     /// The number of cancelled tasks.
     pub cancelled: u64,
-    /// The exit code that `titan` has for the latest run, if that has ended.
+    /// The exit code that `titan` reports for the latest run, or `None` if that run has not ended.
     pub exit_code: Option<u8>,
 }
 
-/// A stored batch, which a program or the command line has started.
+/// A stored batch, started by a program or from the command line.
 #[derive(Clone)]
 pub struct Batch {
     handle: BatchHandle,
-    warnings: Arc<Warnings>,
+    warnings: Arc<WarningCollector>,
     /// Replaces the batch's hosts when it is resumed.
     cluster: Option<Arc<Cluster>>,
 }
@@ -82,34 +82,34 @@ impl Batch {
         Self::find(Some(batch_dir.as_ref()), name)
     }
 
-    /// Returns the ID, which the `titan` commands accept too.
+    /// Returns the batch ID, which the `titan` commands also accept.
     pub fn id(&self) -> &str {
         self.handle.stored.id.as_str()
     }
 
-    /// Returns the current status. If the hosts of a detached batch cannot be reached, it is the last known one.
+    /// Returns the current status. If the hosts of a detached batch cannot be reached, returns the last known status.
     ///
     /// # Errors
     /// Fails if the batch directory cannot be read.
     pub fn status(&self) -> Result<BatchStatus, BatchError> {
-        if self.handle.is_on_hosts() {
-            self.check_ready()?;
+        if self.handle.is_detached() {
+            self.check_cluster()?;
         }
         let view = outside_runtime(|| self.handle.status())?;
         Ok(BatchStatus {
             state: match view.state {
-                ended::BatchState::Running => BatchState::Running,
-                ended::BatchState::Interrupted => BatchState::Interrupted,
-                ended::BatchState::Completed => BatchState::Completed,
-                ended::BatchState::Failed => BatchState::Failed,
-                ended::BatchState::Cancelled => BatchState::Cancelled,
+                end_marker::BatchLifecycle::Running => BatchState::Running,
+                end_marker::BatchLifecycle::Interrupted => BatchState::Interrupted,
+                end_marker::BatchLifecycle::Completed => BatchState::Completed,
+                end_marker::BatchLifecycle::Failed => BatchState::Failed,
+                end_marker::BatchLifecycle::Cancelled => BatchState::Cancelled,
             },
-            is_detached: !view.managers.is_empty(),
-            total: view.live.total,
-            completed: view.live.completed,
-            failed: view.live.failed,
-            cancelled: view.live.cancelled,
-            exit_code: view.end.map(|end| end.exit_code),
+            is_detached: !view.manager_hosts.is_empty(),
+            total: view.progress.total,
+            completed: view.progress.completed,
+            failed: view.progress.failed,
+            cancelled: view.progress.cancelled,
+            exit_code: view.last_exit.map(|exit| exit.exit_code),
         })
     }
 
@@ -122,10 +122,10 @@ impl Batch {
     /// Runs the remaining tasks of an interrupted batch, like `titan resume`. For a finished or cancelled batch, it only yields the
     /// results that were not delivered yet.
     ///
-    /// While no host is usable, the run waits for the cluster's `wait_for_hosts`, or else for its lease.
+    /// If no host is usable, the run waits for the cluster's `wait_for_hosts` duration, which defaults to the lease.
     ///
     /// # Errors
-    /// Fails if the batch is running or detached, its directory is gone, or [`init`](crate::init) has not been called.
+    /// Fails if the batch is running or detached, its working directory is missing, or [`init`](crate::init) has not been called.
     pub fn resume(&self) -> Result<Run, BatchError> {
         self.resume_with(ResumeOptions::default())
     }
@@ -140,45 +140,47 @@ impl Batch {
 
     /// Hands a running or interrupted batch over to its hosts, like `titan detach`, so that the program may exit.
     ///
-    /// If this program has a [`Run`] of the batch, drop that first or keep taking its results on another thread.
+    /// If this program has a [`Run`] of the batch, drop it first or keep consuming its results on another thread.
     ///
     /// # Errors
     /// Fails if the batch has finished, no remote host can be reached, or [`init`](crate::init) has not been called.
     pub fn detach(&self) -> Result<(), BatchError> {
-        if !self.handle.is_on_hosts() {
-            self.check_ready()?;
-            outside_runtime(|| self.handle.detach(&Placement::Default)).map_err(BatchError)?;
+        if !self.handle.is_detached() {
+            self.check_cluster()?;
+            outside_runtime(|| self.handle.detach(&ReplicaPlacement::Default)).map_err(BatchError)?;
         }
         Ok(())
     }
 
-    /// Downloads the results of a detached batch as its tasks finish, and then removes it from its hosts. For a batch that has
-    /// finished locally, the run has no tasks.
+    /// Downloads the results of a detached batch as its tasks finish, and then removes the batch from its hosts.
+    ///
+    /// If the batch has already finished and its results are local, the returned [`Run`] yields no tasks.
     ///
     /// # Errors
     /// Fails if the batch is not detached, another process is attached, or [`init`](crate::init) has not been called.
     pub fn attach(&self) -> Result<Run, BatchError> {
-        self.check_ready()?;
-        let open = if self.handle.is_on_hosts() { self.handle.attach().map_err(BatchError)? } else { None };
-        if open.is_none() && EndMark::read(&self.handle.stored.path).is_none() {
+        self.check_cluster()?;
+        let open_batch = if self.handle.is_detached() { self.handle.attach().map_err(BatchError)? } else { None };
+        if open_batch.is_none() && EndMarker::read(&self.handle.stored.path).is_none() {
             let error = Error::usage(format!("cannot attach to batch {}: it is not detached", self.id()));
             return Err(error.with_hint("if it was interrupted, resume it").into());
         }
-        Run::new(self.clone(), open.map(|open| self.startable(open)))
+        Run::new(self.clone(), open_batch.map(|open_batch| self.runner(open_batch)))
     }
 
     /// Cancels the batch permanently, like `titan cancel`, and waits until it has stopped.
     ///
-    /// If this program has a [`Run`] of the batch, drop that first or keep taking its results on another thread.
+    /// If this program has a [`Run`] of the batch, drop it first or keep consuming its results on another thread.
     ///
     /// # Errors
     /// Fails if the manager of the batch does not respond, or [`init`](crate::init) has not been called.
     pub fn cancel(&self) -> Result<(), BatchError> {
-        self.check_ready()?;
-        let execute = |open| {
-            let (sender, end) = mpsc::channel();
-            let _running = self.startable(open).spawn(Box::new(NoReporter), move |result| drop(sender.send(result)))?;
-            end.recv().map_err(Error::local)?.map(drop)
+        self.check_cluster()?;
+        let execute = |open_batch| {
+            let (sender, receiver) = mpsc::channel();
+            let _batch_thread =
+                self.runner(open_batch).spawn(Box::new(NoopReporter), move |result| drop(sender.send(result)))?;
+            receiver.recv().map_err(Error::local)?.map(drop)
         };
         outside_runtime(|| self.handle.cancel(&execute)).map(drop).map_err(BatchError)
     }
@@ -188,30 +190,30 @@ impl Batch {
     /// # Errors
     /// Fails if the batch directory cannot be read.
     pub fn warnings(&self) -> Result<Vec<String>, BatchError> {
-        Ok(self.all_warnings(!self.handle.stored.is_under_way())?)
+        Ok(self.all_warnings(!self.handle.stored.is_running())?)
     }
 
-    pub(super) fn of(startable: &Startable) -> Self {
-        Self { handle: startable.open.handle.clone(), warnings: Arc::clone(&startable.warnings), cluster: None }
+    pub(super) fn from_runner(runner: &BatchRunner) -> Self {
+        Self { handle: runner.open_batch.handle.clone(), warnings: Arc::clone(&runner.warnings), cluster: None }
     }
 
-    pub(super) fn start_detached(startable: Startable) -> Result<Self, BatchError> {
-        let batch = Self::of(&startable);
-        startable.detach().map_err(BatchError)?;
+    pub(super) fn start_detached(runner: BatchRunner) -> Result<Self, BatchError> {
+        let batch = Self::from_runner(&runner);
+        runner.detach().map_err(BatchError)?;
         Ok(batch)
     }
 
     pub(super) fn all_warnings(&self, is_idle: bool) -> Result<Vec<String>, Error> {
-        Ok([self.warnings.all(), self.handle.describe_files(is_idle)?].concat())
+        Ok([self.warnings.to_vec(), self.handle.describe_files(is_idle)?].concat())
     }
 
-    /// Downloads the files that hosts have kept, and returns their directories.
+    /// Downloads the files that the hosts have retained, and returns the directories that contain them.
     pub(super) fn fetch(&self, destination: &Path) -> Result<Vec<PathBuf>, Error> {
-        let Specification { secret, batch: spec, .. } = &self.handle.specification()?;
+        let BatchSpecification { secret, batch: spec, .. } = &self.handle.specification()?;
         let batch = &self.handle.stored;
-        let fetch = Fetch {
+        let fetch = FetchRequest {
             batch,
-            journal: &batch.path,
+            journal_dir: &batch.path,
             secret: *secret,
             cluster: &spec.cluster,
             jobs: &spec.jobs,
@@ -219,14 +221,14 @@ impl Batch {
             destination,
         };
         let outcome = outside_runtime(|| block_on(fetch.run()))?;
-        match outcome.problems.is_empty() {
+        match outcome.errors.is_empty() {
             true => Ok(outcome.fetched.into_iter().map(|task| task.directory).collect()),
-            false => Err(Error::hosts(outcome.problems.join("; "))),
+            false => Err(Error::hosts(outcome.errors.join("; "))),
         }
     }
 
     fn find(batch_dir: Option<&Path>, name: &str) -> Result<Self, BatchError> {
-        let warnings = Arc::new(Warnings::default());
+        let warnings = Arc::new(WarningCollector::default());
         Ok(Self {
             handle: BatchHandle::find(batch_dir, Some(name), warnings.clone()).map_err(BatchError)?,
             warnings,
@@ -236,24 +238,24 @@ impl Batch {
 
     fn resume_with(&self, options: ResumeOptions) -> Result<Run, BatchError> {
         let hosts = self.cluster.as_deref().map(|cluster| HostSelection {
-            source: None,
+            summary: None,
             cluster: cluster.clone(),
-            choice: Choice::default(),
+            request: StoredHostRequest::default(),
         });
-        let check = |batch: &mut BatchSpec| check_ready(self.cluster.as_deref().unwrap_or(&batch.cluster));
-        let startable = match self.handle.resume(ResumeOptions { hosts, ..options }, &check).map_err(BatchError)? {
-            Resumption::Open(open) => Some(self.startable(*open)),
-            Resumption::Finished(_) => None,
+        let check = |batch: &mut BatchSpec| check_cluster(self.cluster.as_deref().unwrap_or(&batch.cluster));
+        let runner = match self.handle.resume(ResumeOptions { hosts, ..options }, &check).map_err(BatchError)? {
+            ResumeOutcome::Open(open_batch) => Some(self.runner(*open_batch)),
+            ResumeOutcome::Finished(_) => None,
         };
-        Run::new(self.clone(), startable)
+        Run::new(self.clone(), runner)
     }
 
-    fn startable(&self, open: OpenBatch) -> Startable {
-        Startable { open, warnings: Arc::clone(&self.warnings) }
+    fn runner(&self, open_batch: OpenBatch) -> BatchRunner {
+        BatchRunner { open_batch, warnings: Arc::clone(&self.warnings) }
     }
 
-    fn check_ready(&self) -> Result<(), Error> {
-        check_ready(&self.handle.specification()?.batch.cluster)
+    fn check_cluster(&self) -> Result<(), Error> {
+        check_cluster(&self.handle.specification()?.batch.cluster)
     }
 }
 

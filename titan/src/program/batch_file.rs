@@ -1,34 +1,34 @@
-//! Starts the jobs of a batch file.
+//! The builder for a batch that is defined in a batch file.
 
 use std::path::PathBuf;
 
 use titan_config::Error;
 use titan_config::cluster::Cluster;
-use titan_engine::run::Options;
-use titan_lifecycle::batch_file::{self, FileRequest};
-use titan_spec::batch_file::Surroundings;
+use titan_engine::run::EngineOptions;
+use titan_lifecycle::batch_file::{self, BatchFileRequest};
+use titan_spec::batch_file::BatchFileContext;
 
-use super::running::{Startable, batch};
+use super::runner::{BatchRunner, empty_batch};
 use super::{Batch, BatchError, Run};
 
-/// A builder for a batch of jobs that depend on each other, as `titan batch` reads them from a TOML file.
+/// A builder for a batch of interdependent jobs that are defined in a TOML file, like `titan batch`.
 #[derive(Debug, Clone)]
 pub struct BatchFile {
     path: PathBuf,
-    reuses: bool,
+    reuse_results: bool,
     batch_dir: Option<PathBuf>,
 }
 
 impl BatchFile {
-    /// Selects a file. It is read when the batch starts.
+    /// Creates a builder for the file at `path`. The file is not read until the batch starts.
     pub fn new(path: impl Into<PathBuf>) -> Self {
-        Self { path: path.into(), reuses: false, batch_dir: None }
+        Self { path: path.into(), reuse_results: false, batch_dir: None }
     }
 
     /// Skips the tasks whose results from earlier runs of the file are still valid, like `titan batch --reuse`.
     #[must_use]
     pub fn reuse(mut self) -> Self {
-        self.reuses = true;
+        self.reuse_results = true;
         self
     }
 
@@ -44,27 +44,32 @@ impl BatchFile {
     /// # Errors
     /// Fails if the file is invalid, [`init`](crate::init) has not been called, or the batch directory cannot be created.
     pub fn start(self, cluster: &Cluster) -> Result<Run, BatchError> {
-        let startable = self.create(cluster)?;
-        Run::new(Batch::of(&startable), Some(startable))
+        let runner = self.create(cluster)?;
+        Run::new(Batch::from_runner(&runner), Some(runner))
     }
 
-    /// Starts the jobs as a detached batch, which the hosts manage, so that the program may exit. [`Batch::attach`] gets the results.
+    /// Starts the jobs as a detached batch, which the hosts manage, so that the program may exit. Use [`Batch::attach`]
+    /// to get the results.
     ///
     /// # Errors
-    /// Fails like [`BatchFile::start`], after [`BatchFile::reuse`], or if no remote host can be reached.
+    /// Fails like [`BatchFile::start`], and also if [`BatchFile::reuse`] is set or no remote host can be reached.
     pub fn detach(self, cluster: &Cluster) -> Result<Batch, BatchError> {
-        if self.reuses {
+        if self.reuse_results {
             return Err(Error::usage("reuse is not supported when remote hosts manage a detached batch").into());
         }
         Batch::start_detached(self.create(cluster)?)
     }
 
-    fn create(self, cluster: &Cluster) -> Result<Startable, BatchError> {
-        let mut batch = batch(cluster)?;
-        batch.rules.reuses = self.reuses;
-        let request =
-            FileRequest { path: &self.path, shown: &self.path, only: None, surroundings: Surroundings::of(cluster) };
+    fn create(self, cluster: &Cluster) -> Result<BatchRunner, BatchError> {
+        let mut batch = empty_batch(cluster)?;
+        batch.settings.reuse_results = self.reuse_results;
+        let request = BatchFileRequest {
+            path: &self.path,
+            display_path: &self.path,
+            only: None,
+            context: BatchFileContext::for_cluster(cluster),
+        };
         let batch = batch_file::load(batch, &request).map_err(BatchError)?;
-        Startable::create(batch, self.batch_dir.as_deref(), Options::default()).map_err(BatchError)
+        BatchRunner::create(batch, self.batch_dir.as_deref(), EngineOptions::default()).map_err(BatchError)
     }
 }

@@ -1,4 +1,4 @@
-//! A command that runs once for each value.
+//! The builder for a command that runs once per input value.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -7,20 +7,26 @@ use std::time::Duration;
 
 use titan_config::Error;
 use titan_config::cluster::Cluster;
-use titan_config::pattern::language::Language;
-use titan_config::pattern::{Pattern, ShellLine};
-use titan_engine::run::Options;
-use titan_spec::batch::job::Variable;
-use titan_spec::batch::{Batch as BatchSpec, FrontEnd, Gpus, InputSpec, Job, JobBuilder, Run, Values};
-use titan_spec::glob::Exclude;
-use titan_spec::paths::Input;
+use titan_config::templates::parser::TemplateParser;
+use titan_config::templates::{ShellTemplate, Template};
+use titan_engine::run::EngineOptions;
+use titan_spec::batch::job::EnvVar;
+use titan_spec::batch::{Batch as BatchSpec, FrontEnd, GpuAmount, InputSpec, Job, JobBuilder, JobValues, RunSpec};
+use titan_spec::glob::ExcludePattern;
+use titan_spec::paths::DeclaredInput;
 
-use super::running::{Startable, batch};
+use super::runner::{BatchRunner, empty_batch};
 use super::{Batch, BatchError, Tasks, Value, program_name};
 
-/// The replacement strings of a program's commands, whose values aren't known yet.
-const LANGUAGE: Language<'static> =
-    Language { whole: b"{}", names: &[], values: None, headers: &[], renamed: &[], plus: None };
+/// Parses the placeholders in a command. The number of values per task is not known at this point.
+const TEMPLATE_PARSER: TemplateParser<'static> = TemplateParser {
+    default_placeholder: b"{}",
+    column_names: &[],
+    value_count: None,
+    headers: &[],
+    custom_placeholders: &[],
+    plus: None,
+};
 
 /// A builder for a command that runs once per input value.
 ///
@@ -30,27 +36,34 @@ const LANGUAGE: Language<'static> =
 #[derive(Debug, Clone)]
 pub struct Command {
     builder: JobBuilder,
-    words: Vec<Pattern>,
-    store: Option<PathBuf>,
-    problem: Option<Error>,
+    argv: Vec<Template>,
+    batch_dir: Option<PathBuf>,
+    /// The first invalid setting. Builder methods cannot fail, so it is reported when the batch starts.
+    first_error: Option<Error>,
 }
 
 impl Command {
     /// Creates a command that runs `program` without a shell.
     pub fn new(program: impl AsRef<OsStr>) -> Self {
-        let job = Job { name: program_name(), values: Values::Given, ..Job::default() };
-        Self { builder: JobBuilder { job, ..JobBuilder::default() }, words: Vec::new(), store: None, problem: None }
-            .arg(program)
+        let job = Job { name: program_name(), values: JobValues::Dynamic, ..Job::default() };
+        Self {
+            builder: JobBuilder { job, ..JobBuilder::default() },
+            argv: Vec::new(),
+            batch_dir: None,
+            first_error: None,
+        }
+        .arg(program)
     }
 
     /// Creates a command that runs `line` with `sh`. Each value is quoted to suit the position of its placeholder.
     pub fn shell(line: impl AsRef<OsStr>) -> Self {
         let mut command = Self::new("");
-        command.words.clear();
-        match ShellLine::new(pattern(line.as_ref())) {
-            Ok(line) => command.builder.job.run = Run::Shell(line),
-            Err(refusal) => {
-                command.refuse(Error::usage(format!("cannot use a placeholder at this position: {}", refusal.reason)));
+        command.argv.clear();
+        match ShellTemplate::new(parse_template(line.as_ref())) {
+            Ok(template) => command.builder.job.run = RunSpec::Shell(template),
+            Err(error) => {
+                command
+                    .record_error(Error::usage(format!("cannot use a placeholder at this position: {}", error.reason)));
             }
         }
         command
@@ -59,20 +72,23 @@ impl Command {
     /// Adds an argument.
     #[must_use]
     pub fn arg(mut self, arg: impl AsRef<OsStr>) -> Self {
-        self.words.push(pattern(arg.as_ref()));
+        self.argv.push(parse_template(arg.as_ref()));
         self
     }
 
     /// Adds multiple arguments.
     #[must_use]
-    pub fn args<W: AsRef<OsStr>>(self, args: impl IntoIterator<Item = W>) -> Self {
+    pub fn args<S: AsRef<OsStr>>(self, args: impl IntoIterator<Item = S>) -> Self {
         args.into_iter().fold(self, Self::arg)
     }
 
     /// Sets an environment variable.
     #[must_use]
     pub fn env(mut self, name: impl AsRef<OsStr>, value: impl AsRef<OsStr>) -> Self {
-        self.builder.job.env.push(Variable { name: name.as_ref().as_bytes().to_vec(), value: pattern(value.as_ref()) });
+        self.builder
+            .job
+            .env
+            .push(EnvVar { name: name.as_ref().as_bytes().to_vec(), value: parse_template(value.as_ref()) });
         self
     }
 
@@ -80,7 +96,7 @@ impl Command {
     /// task's working directory.
     #[must_use]
     pub fn input(mut self, path: impl AsRef<OsStr>) -> Self {
-        self.builder.job.inputs.push(InputSpec::Path(pattern(path.as_ref())));
+        self.builder.job.inputs.push(InputSpec::Path(parse_template(path.as_ref())));
         self
     }
 
@@ -88,30 +104,31 @@ impl Command {
     /// it does not create the file.
     #[must_use]
     pub fn output(mut self, path: impl AsRef<OsStr>) -> Self {
-        self.builder.job.outputs.push(pattern(path.as_ref()));
+        self.builder.job.outputs.push(parse_template(path.as_ref()));
         self
     }
 
     /// Declares a file or directory as an input shared by all tasks. It is uploaded once per host.
     #[must_use]
     pub fn base(mut self, path: impl AsRef<Path>) -> Self {
-        let input = self.valid(Input::shared(path.as_ref().as_os_str().as_bytes(), false));
+        let input = self.ok_or_record(DeclaredInput::new_shared(path.as_ref().as_os_str().as_bytes(), false));
         self.builder.shared_inputs.get_or_insert_default().extend(input);
         self
     }
 
-    /// Runs each task in a copy of the current directory, like `titan map --sync`. The files that it creates or changes
-    /// are downloaded, unless [`Command::output`] names the ones to download.
+    /// Runs each task in a copy of the current directory, like `titan map --sync`.
+    ///
+    /// All files that a task creates or changes are downloaded, unless [`Command::output`] declares specific outputs.
     #[must_use]
     pub fn sync(mut self) -> Self {
         self.builder.sync = Some(true);
         self
     }
 
-    /// Leaves out the files that match a `.gitignore` pattern. Implies [`Command::sync`].
+    /// Excludes the files that match a `.gitignore` pattern from syncing. Implies [`Command::sync`].
     #[must_use]
     pub fn exclude(mut self, pattern: impl Into<String>) -> Self {
-        let pattern = self.valid(Exclude::new(pattern.into()));
+        let pattern = self.ok_or_record(ExcludePattern::new(pattern.into()));
         self.builder.exclude.get_or_insert_default().extend(pattern);
         self.sync()
     }
@@ -131,14 +148,14 @@ impl Command {
         self
     }
 
-    /// Declares a file or directory that the next attempt of a task gets from the previous one, on any host.
+    /// Declares a file or directory that is passed from one attempt of a task to the next, even across hosts.
     #[must_use]
     pub fn checkpoint(mut self, path: impl AsRef<OsStr>) -> Self {
-        self.builder.checkpoint = Some(pattern(path.as_ref()));
+        self.builder.checkpoint = Some(parse_template(path.as_ref()));
         self
     }
 
-    /// Sets the time between two saves of the checkpoint while a task runs. The default is one minute.
+    /// Sets the interval at which a running task's checkpoint is saved. The default is one minute.
     #[must_use]
     pub fn checkpoint_interval(mut self, interval: Duration) -> Self {
         self.builder.checkpoint_interval = Some(interval);
@@ -148,7 +165,7 @@ impl Command {
     /// Reserves free GPUs for each task: a whole number, or a fraction such as 0.5 for tasks that share a device.
     #[must_use]
     pub fn gpus(mut self, gpus: impl Into<f64>) -> Self {
-        self.builder.gpus = self.valid(Gpus::try_from(gpus.into()));
+        self.builder.gpus = self.ok_or_record(GpuAmount::try_from(gpus.into()));
         self
     }
 
@@ -199,7 +216,7 @@ impl Command {
     /// `titan logs` and `titan resume`.
     #[must_use]
     pub fn batch_dir(mut self, directory: impl Into<PathBuf>) -> Self {
-        self.store = Some(directory.into());
+        self.batch_dir = Some(directory.into());
         self
     }
 
@@ -222,12 +239,16 @@ impl Command {
         cluster: &Cluster,
         values: impl IntoIterator<Item = V, IntoIter: Send + 'static>,
     ) -> Result<Tasks, Error> {
-        let store = self.store.clone();
-        Tasks::start(self.into_batch(cluster)?, store.as_deref(), Box::new(values.into_iter().map(Value::into_values)))
+        let batch_dir = self.batch_dir.clone();
+        Tasks::start(
+            self.into_batch(cluster)?,
+            batch_dir.as_deref(),
+            Box::new(values.into_iter().map(Value::into_values)),
+        )
     }
 
     /// Runs the command once per value as a detached batch, which the hosts manage, so that the program may exit.
-    /// [`Batch::attach`] gets the results. The iterator must be finite.
+    /// Use [`Batch::attach`] to get the results. The iterator must be finite.
     ///
     /// # Errors
     /// Fails like [`Command::map`], or if no remote host can be reached.
@@ -236,75 +257,76 @@ impl Command {
         cluster: &Cluster,
         values: impl IntoIterator<Item = V, IntoIter: Send + 'static>,
     ) -> Result<Batch, BatchError> {
-        let store = self.store.clone();
-        let options = Options {
-            given: Some(Box::new(values.into_iter().map(|value| Ok(value.into_values())))),
-            ..Options::default()
+        let batch_dir = self.batch_dir.clone();
+        let options = EngineOptions {
+            dynamic_values: Some(Box::new(values.into_iter().map(|value| Ok(value.into_values())))),
+            ..EngineOptions::default()
         };
         Batch::start_detached(
-            Startable::create(self.into_batch(cluster)?, store.as_deref(), options).map_err(BatchError)?,
+            BatchRunner::create(self.into_batch(cluster)?, batch_dir.as_deref(), options).map_err(BatchError)?,
         )
     }
 
     fn into_batch(self, cluster: &Cluster) -> Result<BatchSpec, Error> {
-        Ok(BatchSpec { jobs: vec![self.into_job()?], ..batch(cluster)? })
+        Ok(BatchSpec { jobs: vec![self.into_job()?], ..empty_batch(cluster)? })
     }
 
     fn into_job(mut self) -> Result<Job, Error> {
-        if let Some(problem) = self.problem {
-            return Err(problem);
+        if let Some(error) = self.first_error {
+            return Err(error);
         }
-        if !self.words.is_empty() {
-            if !self.words.iter().any(Pattern::has_holes) {
-                self.words.push(pattern(OsStr::new("{}")));
+        if !self.argv.is_empty() {
+            if !self.argv.iter().any(Template::has_placeholders) {
+                self.argv.push(parse_template(OsStr::new("{}")));
             }
-            self.builder.job.run = Run::Command(self.words);
+            self.builder.job.run = RunSpec::Command(self.argv);
         }
-        Ok(self.builder.build(FrontEnd::Program)?)
+        Ok(self.builder.build(FrontEnd::Library)?)
     }
 
-    fn valid<T>(&mut self, value: Result<T, impl Into<Error>>) -> Option<T> {
-        value.map_err(|error| self.refuse(error.into())).ok()
+    /// Returns the value, or records the error and returns `None`.
+    fn ok_or_record<T>(&mut self, value: Result<T, impl Into<Error>>) -> Option<T> {
+        value.map_err(|error| self.record_error(error.into())).ok()
     }
 
-    fn refuse(&mut self, problem: Error) {
-        self.problem.get_or_insert(problem);
+    fn record_error(&mut self, error: Error) {
+        self.first_error.get_or_insert(error);
     }
 }
 
-fn pattern(word: &OsStr) -> Pattern {
-    LANGUAGE.parse(word.as_bytes()).expect("without headers and a number of values no word is refused")
+fn parse_template(text: &OsStr) -> Template {
+    TEMPLATE_PARSER.parse(text.as_bytes()).expect("parsing cannot fail without headers or a value count")
 }
 
 #[cfg(test)]
 mod tests {
-    use titan_manager::Rerun;
+    use titan_manager::RerunPolicy;
     use titan_spec::batch::Workdir;
     use titan_spec::batch_file;
 
     use super::*;
 
     #[test]
-    fn equivalent_methods_and_keys_give_the_same_job() {
+    fn builder_and_batch_file_produce_same_job() {
         let command =
             Command::new("train").arg("{#}").exclude("*.tmp").base("data").venv().gpus(0.5).cpus(2).retries(3);
         let command = command.checkpoint("state").checkpoint_interval(Duration::from_secs(5)).memory_bytes(1 << 30);
         let command =
             command.timeout(Duration::from_secs(60)).env("A", "1").setup("true").input("in*").output("out-{#}");
-        let keys = "[[job]]
+        let toml = "[[job]]
             name = 'a'\ncommand = ['train', '{#}']\nsync = true\nexclude = ['*.tmp']\nshared_inputs = ['data']\nvenv = true
             gpus = 0.5\ncpus = 2\nretries = 3\ncheckpoint = 'state'\ncheckpoint_interval = '5s'\nmemory = '1G'
             timeout = '1m'\nenv = { A = 1 }\nsetup = 'true'\ninputs = ['in*']\noutputs = ['out-{#}']";
-        let mut file = batch_file::parse(Path::new("b.toml"), "b.toml", keys, &Default::default()).unwrap();
+        let mut file = batch_file::parse(Path::new("b.toml"), "b.toml", toml, &Default::default()).unwrap();
         let job = file.entries.remove(0).job;
-        let expected = Job { name: program_name(), values: Values::Given, workdir: Workdir::OfHost, ..job };
+        let expected = Job { name: program_name(), values: JobValues::Dynamic, workdir: Workdir::HostDefault, ..job };
         assert_eq!(command.into_job().unwrap(), expected);
     }
 
     #[test]
-    fn a_program_keeps_the_leniency_and_the_rerun_policy_of_released_versions() {
+    fn lenient_validation_and_rerun_policy_match_released_versions() {
         let command = Command::new("x").checkpoint_interval(Duration::ZERO).output("/{%}").input("/a").cpus(5_000);
         let job = command.idempotent().into_job().unwrap();
-        assert_eq!((job.rerun, job.is_idempotent), (Some(Rerun::Anytime), false));
+        assert_eq!((job.rerun, job.is_idempotent), (Some(RerunPolicy::Anytime), false));
     }
 }

@@ -1,13 +1,13 @@
-//! The error of operations on stored batches.
+//! The error type for operations on stored batches.
 
 use std::{error, fmt};
 
 use titan_config::{Diagnostic, Error, ErrorKind};
 use titan_lifecycle::LifecycleError;
 
-/// An error of a [`Batch`](crate::Batch), a [`BatchFile`](crate::BatchFile) or a [`Run`](crate::Run).
+/// An error returned by a [`Batch`](crate::Batch), a [`BatchFile`](crate::BatchFile) or a [`Run`](crate::Run).
 ///
-/// Unlike [`Error`], to which it converts, it keeps its [`source`](error::Error::source).
+/// It can be converted into an [`Error`], but that conversion loses the [`source`](error::Error::source).
 #[derive(Debug)]
 pub struct BatchError(pub(super) LifecycleError);
 
@@ -17,7 +17,7 @@ impl BatchError {
         self.0.kind()
     }
 
-    /// Returns a hint on how to fix the problem, unless the message makes that obvious.
+    /// Returns a hint on how to fix the problem, or `None` if the message is self-explanatory.
     pub fn hint(&self) -> Option<String> {
         self.0.hint()
     }

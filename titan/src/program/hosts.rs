@@ -1,11 +1,11 @@
-//! The hosts of a running batch, as a program may want to show them.
+//! Tracks the state of each host in a running batch.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use titan_collections::SortedMap;
 use titan_engine::driver::notification::Notification;
-use titan_manager::{Health, HostId, Manager, Report};
+use titan_manager::{HostId, Manager, ManagerReport, WorkerHealth};
 use titan_platform::sync::lock;
 
 /// The state of a host in a running batch.
@@ -27,44 +27,46 @@ pub struct HostState {
     pub trouble: Option<String>,
 }
 
-/// The states of all hosts. Clones share them.
+/// The states of all hosts, shared between the batch thread and the program.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Hosts {
+pub(super) struct HostTracker {
     states: Arc<Mutex<SortedMap<HostId, HostState>>>,
 }
 
-impl Hosts {
-    /// Gives the hosts their names.
-    pub(super) fn name(&self, names: &[String]) {
-        let state = |name: &String| HostState { name: name.clone(), ..HostState::default() };
-        *lock(&self.states) = (0..).map(HostId).zip(names.iter().map(state)).collect();
+impl HostTracker {
+    /// Resets the tracker to one default state for each host name.
+    pub(super) fn set_names(&self, names: &[String]) {
+        let initial_state = |name: &String| HostState { name: name.clone(), ..HostState::default() };
+        *lock(&self.states) = (0..).map(HostId).zip(names.iter().map(initial_state)).collect();
     }
 
     pub(super) fn states(&self) -> Vec<HostState> {
         lock(&self.states).values().cloned().collect()
     }
 
-    /// Lists what is wrong with hosts.
-    pub(super) fn troubles(&self) -> String {
+    /// Joins the error messages of all hosts into one line.
+    pub(super) fn describe_errors(&self) -> String {
         let states = self.states();
-        let troubles = states.iter().filter_map(|host| Some(format!("{}: {}", host.name, host.trouble.as_ref()?)));
-        troubles.collect::<Vec<_>>().join("; ")
+        let errors = states.iter().filter_map(|host| Some(format!("{}: {}", host.name, host.trouble.as_ref()?)));
+        errors.collect::<Vec<_>>().join("; ")
     }
 
-    fn change(&self, host: HostId, change: impl FnOnce(&mut HostState)) {
-        lock(&self.states).get_mut(&host).map(change);
+    fn update(&self, host: HostId, f: impl FnOnce(&mut HostState)) {
+        lock(&self.states).get_mut(&host).map(f);
     }
 
-    pub(super) fn note(&self, note: &Notification) {
-        match note {
-            Notification::Down { host, error } | Notification::Trouble { host, error } => {
-                self.change(*host, |host| host.trouble = Some(error.reason.clone()));
+    pub(super) fn observe(&self, notification: &Notification) {
+        match notification {
+            Notification::HostDown { host, error } | Notification::LaunchFailed { host, error } => {
+                self.update(*host, |host| host.trouble = Some(error.reason.clone()));
             }
-            Notification::Lost { host, reason } => self.change(*host, |host| host.trouble = Some(reason.clone())),
-            Notification::Joined { host, .. } => self.change(*host, |host| host.trouble = None),
-            Notification::Manager(Report::Completed { host, compute, .. }) => self.change(*host, |host| {
+            Notification::SessionLost { host, reason } => {
+                self.update(*host, |host| host.trouble = Some(reason.clone()));
+            }
+            Notification::HostJoined { host, .. } => self.update(*host, |host| host.trouble = None),
+            Notification::Manager(ManagerReport::Completed { host, run_time, .. }) => self.update(*host, |host| {
                 host.completed += 1;
-                host.computed += *compute;
+                host.computed += *run_time;
             }),
             _ => {}
         }
@@ -75,9 +77,9 @@ impl Hosts {
         hosts.values_mut().for_each(|host| (host.is_up, host.running) = (false, 0));
         for worker in manager.workers() {
             if let Some(host) = hosts.get_mut(&worker.host) {
-                host.is_up = worker.health == Health::Healthy && !worker.is_quarantined;
+                host.is_up = worker.health == WorkerHealth::Healthy && !worker.is_quarantined;
                 host.slots = worker.slots;
-                host.running = worker.running;
+                host.running = worker.running_count;
             }
         }
     }

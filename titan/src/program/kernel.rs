@@ -1,4 +1,4 @@
-//! A kernel's run, whose output goes to a file, or whose parts come back.
+//! The builder for a kernel run, which either writes an output file or returns its parts to the program.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
@@ -7,26 +7,26 @@ use kernels::OutputSpec;
 use titan_config::Error;
 use titan_config::cluster::{Cluster, Host};
 use titan_engine::image_format;
-use titan_engine::run::Options;
-use titan_engine::sinks::deferred::NoReporter;
-use titan_engine::tasks::spec::plan;
-use titan_spec::batch::job::{KernelRun, Target};
-use titan_spec::batch::{Batch, Kind};
+use titan_engine::run::EngineOptions;
+use titan_engine::sinks::deferred::NoopReporter;
+use titan_engine::tasks::spec::plan_kernel_run;
+use titan_spec::batch::job::{KernelRun, OutputTarget};
+use titan_spec::batch::{Batch, BatchKind};
 
 use super::Parts;
-use super::running::{Startable, batch, to_error};
+use super::runner::{BatchRunner, empty_batch, to_public_error};
 
 /// A computation that is built into Titan, such as `mandelbrot`.
 #[derive(Debug, Clone)]
 pub struct Kernel {
     run: KernelRun,
-    store: Option<PathBuf>,
+    batch_dir: Option<PathBuf>,
 }
 
 impl Kernel {
     /// Selects a kernel by name. `titan run --help` lists the available kernels.
     pub fn new(name: impl Into<String>) -> Self {
-        Self { run: KernelRun { kernel: name.into(), ..KernelRun::default() }, store: None }
+        Self { run: KernelRun { kernel: name.into(), ..KernelRun::default() }, batch_dir: None }
     }
 
     /// Sets a kernel option, named as in `titan run` but without the dashes: `.option("size", "1920x1080")`.
@@ -40,7 +40,7 @@ impl Kernel {
     /// Stores the batch's state in this directory, like `titan --batch-dir`.
     #[must_use]
     pub fn batch_dir(mut self, directory: impl Into<PathBuf>) -> Self {
-        self.store = Some(directory.into());
+        self.batch_dir = Some(directory.into());
         self
     }
 
@@ -50,20 +50,21 @@ impl Kernel {
     /// # Errors
     /// Fails if an option is invalid, no usable host remains, or the output cannot be written.
     pub fn run(mut self, cluster: &Cluster, path: impl AsRef<Path>) -> Result<Vec<PathBuf>, Error> {
-        let output = self.output()?;
-        self.run.outputs.insert(output.name.to_owned(), Target::of(output.kind, path.as_ref().to_owned()));
+        let output = self.main_output()?;
+        self.run.outputs.insert(output.name.to_owned(), OutputTarget::for_kind(output.kind, path.as_ref().to_owned()));
         self.run.slots = cluster.hosts.iter().map(Host::guessed_slots).fold(0, u32::saturating_add);
-        if let Some(Target::File(path)) = self.run.outputs.get(output.name) {
-            let plan = plan(&self.run)?;
-            image_format::check(&*plan, output.name, path)?;
-            self.run.options.extend(plan.found().into_iter().map(|(name, value)| (name.to_owned(), value)));
+        if let Some(OutputTarget::File(path)) = self.run.outputs.get(output.name) {
+            let plan = plan_kernel_run(&self.run)?;
+            image_format::check_output(&*plan, output.name, path)?;
+            self.run.options.extend(plan.resolved_options().into_iter().map(|(name, value)| (name.to_owned(), value)));
         }
-        let batch = Batch { kind: Kind::Kernel, jobs: vec![self.run.into()], ..batch(cluster)? };
-        let (ended, end) = mpsc::channel();
-        let tell = move |end| drop(ended.send(end));
-        let startable = Startable::create(batch, self.store.as_deref(), Options::default()).map_err(to_error)?;
-        let _running = startable.spawn(Box::new(NoReporter), tell)?;
-        end.recv().map_err(|_| Error::local("the thread running the kernel panicked"))?.map_err(to_error)
+        let batch = Batch { kind: BatchKind::Kernel, jobs: vec![self.run.into()], ..empty_batch(cluster)? };
+        let (sender, receiver) = mpsc::channel();
+        let on_exit = move |result| drop(sender.send(result));
+        let runner =
+            BatchRunner::create(batch, self.batch_dir.as_deref(), EngineOptions::default()).map_err(to_public_error)?;
+        let _batch_thread = runner.spawn(Box::new(NoopReporter), on_exit)?;
+        receiver.recv().map_err(|_| Error::local("the thread running the kernel panicked"))?.map_err(to_public_error)
     }
 
     /// Encodes the options as run parameters for [`Parts::add`].
@@ -71,9 +72,9 @@ impl Kernel {
     /// # Errors
     /// Fails if the kernel does not exist or an option is invalid.
     pub fn params(&self) -> Result<Arc<[u8]>, Error> {
-        let output = self.output()?;
-        let outputs = [(output.name.to_owned(), Target::Stdout)].into();
-        Ok(plan(&KernelRun { outputs, slots: 1, ..self.run.clone() })?.params().into())
+        let output = self.main_output()?;
+        let outputs = [(output.name.to_owned(), OutputTarget::Stdout)].into();
+        Ok(plan_kernel_run(&KernelRun { outputs, slots: 1, ..self.run.clone() })?.params().into())
     }
 
     /// Starts an empty batch on the cluster's hosts. The returned [`Parts`] computes individual parts of any run of
@@ -82,11 +83,11 @@ impl Kernel {
     /// # Errors
     /// Fails if the kernel does not exist or the batch directory cannot be created.
     pub fn start(&self, cluster: &Cluster) -> Result<Parts, Error> {
-        self.output()?;
-        Parts::start(&self.run.kernel, cluster, self.store.as_deref())
+        self.main_output()?;
+        Parts::start(&self.run.kernel, cluster, self.batch_dir.as_deref())
     }
 
-    fn output(&self) -> Result<&'static OutputSpec, Error> {
+    fn main_output(&self) -> Result<&'static OutputSpec, Error> {
         let name = &self.run.kernel;
         let kernel = kernels::find(name).ok_or_else(|| Error::usage(format!("unknown kernel '{name}'")))?;
         let output = kernel.outputs().iter().find(|output| output.default.is_some());

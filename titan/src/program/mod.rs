@@ -1,11 +1,12 @@
-//! The Rust API as a front end of the batch lifecycle.
+//! The Rust API, implemented as a front end of the batch lifecycle.
 //!
 //! # Layout
-//! - this file: makes the program its own agent.
-//! - `command`, `kernel`, `batch_file`: the builders of batches. `value`, `task_result`: the input and the result of a task.
-//! - `tasks`, `parts`, `run`: the results of a running batch. `hosts`: the state of its hosts.
-//! - `batch`: a stored batch. `error`: the errors of the operations on it.
-//! - `running`: the thread that runs a batch. `warnings`: the messages that the command line would print.
+//! - This module provides [`init`], which lets the program act as its own agent.
+//! - `command`, `kernel` and `batch_file` are the batch builders.
+//! - `value` and `task_result` define the input and the result of a task.
+//! - `tasks`, `parts` and `run` deliver the results of a running batch. `hosts` tracks the state of its hosts.
+//! - `batch` operates on a stored batch, and `error` defines the errors of those operations.
+//! - `runner` runs a batch on a thread. `warnings` collects the warnings that the command line would print.
 
 mod batch;
 mod batch_file;
@@ -15,7 +16,7 @@ mod hosts;
 mod kernel;
 mod parts;
 mod run;
-mod running;
+mod runner;
 mod task_result;
 mod tasks;
 mod value;
@@ -41,31 +42,33 @@ use titan_config::Error;
 use titan_config::cluster::Cluster;
 use titan_lifecycle::agent;
 
-static IS_READY: AtomicBool = AtomicBool::new(false);
+static IS_INITIALIZED: AtomicBool = AtomicBool::new(false);
 
 /// Lets this program act as a Titan agent. Call this function first in `main`.
 ///
 /// Titan runs a copy of the program as the agent on every host, including the local machine. In those copies, this
 /// function runs tasks and never returns.
 pub fn init() {
-    if let Some(code) = agent::arguments().and_then(|arguments| agent::run(&arguments)) {
+    if let Some(code) = agent::agent_args().and_then(|args| agent::run(&args)) {
         process::exit(i32::from(code != ExitCode::SUCCESS));
     }
-    IS_READY.store(true, Ordering::Relaxed);
+    IS_INITIALIZED.store(true, Ordering::Relaxed);
 }
 
-/// Refuses a cluster without hosts, and one on which copies of this program would not become agents.
-fn check_ready(cluster: &Cluster) -> Result<(), Error> {
+/// Checks that the cluster has hosts, and that an agent can run on each of them.
+///
+/// A host that does not configure an agent runs a copy of this program, which requires [`init`].
+fn check_cluster(cluster: &Cluster) -> Result<(), Error> {
     if cluster.hosts.is_empty() {
         return Err(Error::hosts("the cluster has no hosts").with_hint("for the local machine, use Cluster::local()"));
     }
-    if IS_READY.load(Ordering::Relaxed) || cluster.hosts.iter().all(|host| host.agent.is_some()) {
+    if IS_INITIALIZED.load(Ordering::Relaxed) || cluster.hosts.iter().all(|host| host.agent.is_some()) {
         return Ok(());
     }
     Err(Error::usage("this program cannot run as an agent").with_hint("call titan::init() at the start of main"))
 }
 
-/// Returns the name of this program, which its batches bear.
+/// Returns the file name of this program, which is the default name of its batches.
 fn program_name() -> String {
     let path = std::env::args_os().next().map(PathBuf::from).unwrap_or_default();
     path.file_name().map_or_else(|| "program".to_owned(), |name| name.to_string_lossy().into_owned())

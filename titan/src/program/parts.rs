@@ -1,4 +1,4 @@
-//! Parts of kernel runs whose results come back to the program.
+//! Computes individual parts of kernel runs and returns their results to the program.
 
 use std::io::{self, Read};
 use std::path::Path;
@@ -7,20 +7,20 @@ use std::sync::{Arc, Mutex};
 
 use titan_config::Error;
 use titan_config::cluster::Cluster;
-use titan_engine::run::Options;
-use titan_engine::sinks::Reporter;
+use titan_engine::run::EngineOptions;
+use titan_engine::sinks::ResultReporter;
 use titan_engine::sinks::record::TaskRecord;
-use titan_engine::tasks::parts::{Asker, asking};
-use titan_manager::Lifecycle;
+use titan_engine::tasks::parts::{PartSender, channel};
+use titan_manager::TaskLifecycle;
 use titan_platform::sync::lock;
-use titan_store::ending::Ending;
+use titan_store::shutdown::ShutdownReason;
 use titan_store::spool::Spool;
 
 use super::hosts::HostState;
-use super::running::{RunResult, Running, Startable, batch, to_error};
+use super::runner::{BatchRunner, BatchThread, RunResult, empty_batch, to_public_error};
 
-/// Results that may wait for the program. Beyond them hosts wait.
-const MAX_WAITING: usize = 64;
+/// Capacity of the result channel. When it is full, backpressure pauses the hosts.
+const MAX_BUFFERED_RESULTS: usize = 64;
 
 /// A running batch that computes individual parts (tasks) of kernel runs and returns their results to the program.
 ///
@@ -28,14 +28,14 @@ const MAX_WAITING: usize = 64;
 /// program exits. Dropping this value cancels all parts and blocks until they have stopped.
 #[derive(Debug)]
 pub struct Parts {
-    running: Running,
-    asker: Asker,
-    news: Mutex<Receiver<News>>,
+    batch_thread: BatchThread,
+    part_sender: PartSender,
+    events: Mutex<Receiver<PartEvent>>,
 }
 
-enum News {
-    Ended(Part),
-    Over(RunResult),
+enum PartEvent {
+    PartFinished(Part),
+    BatchExited(RunResult),
 }
 
 /// The result of a finished part.
@@ -50,27 +50,27 @@ pub struct Part {
 }
 
 impl Parts {
-    pub(super) fn start(kernel: &str, cluster: &Cluster, store: Option<&Path>) -> Result<Self, Error> {
-        let (asker, asked) = asking(kernel);
-        let (reports, news) = mpsc::sync_channel(MAX_WAITING);
-        let over = reports.clone();
-        let options = Options { asking: Some(asked), ..Options::default() };
-        let ended = move |end| drop(over.send(News::Over(end)));
-        let running = Startable::create(batch(cluster)?, store, options)
-            .map_err(to_error)?
-            .spawn(Box::new(ToProgram(reports)), ended)?;
-        Ok(Self { running, asker, news: Mutex::new(news) })
+    pub(super) fn start(kernel: &str, cluster: &Cluster, batch_dir: Option<&Path>) -> Result<Self, Error> {
+        let (part_sender, part_receiver) = channel(kernel);
+        let (event_sender, events) = mpsc::sync_channel(MAX_BUFFERED_RESULTS);
+        let exit_sender = event_sender.clone();
+        let options = EngineOptions { part_receiver: Some(part_receiver), ..EngineOptions::default() };
+        let on_exit = move |result| drop(exit_sender.send(PartEvent::BatchExited(result)));
+        let batch_thread = BatchRunner::create(empty_batch(cluster)?, batch_dir, options)
+            .map_err(to_public_error)?
+            .spawn(Box::new(PartReporter(event_sender)), on_exit)?;
+        Ok(Self { batch_thread, part_sender, events: Mutex::new(events) })
     }
 
     /// Submits task number `part` of the run described by `params`, and returns an ID for the part. Get `params` from
     /// [`Kernel::params`](super::Kernel::params).
     pub fn add(&self, params: &Arc<[u8]>, part: u32) -> u32 {
-        self.asker.add(Arc::clone(params), part)
+        self.part_sender.submit(Arc::clone(params), part)
     }
 
     /// Cancels a part. Unless the part has already finished, [`Parts::next`] never returns it.
     pub fn cancel(&self, number: u32) {
-        self.asker.cancel(number);
+        self.part_sender.cancel(number);
     }
 
     /// Blocks until the next part finishes. Returns `None` after [`Parts::end`] has been called.
@@ -78,53 +78,57 @@ impl Parts {
     /// # Errors
     /// Fails if the batch cannot continue: no usable host remains, or results cannot be stored on the local machine.
     pub fn next(&self) -> Result<Option<Part>, Error> {
-        match lock(&self.news).recv() {
-            Ok(News::Ended(part)) => Ok(Some(part)),
-            Ok(News::Over(end)) => end.map(|_| None).map_err(to_error),
+        match lock(&self.events).recv() {
+            Ok(PartEvent::PartFinished(part)) => Ok(Some(part)),
+            Ok(PartEvent::BatchExited(result)) => result.map(|_| None).map_err(to_public_error),
             Err(_) => Ok(None),
         }
     }
 
     /// Returns the current state of each host.
     pub fn hosts(&self) -> Vec<HostState> {
-        self.running.hosts()
+        self.batch_thread.hosts()
     }
 
     /// Cancels all parts and stops the batch.
     pub fn end(&self) {
-        self.running.stop(Ending::Dropped);
+        self.batch_thread.stop(ShutdownReason::Dropped);
     }
 }
 
 impl Drop for Parts {
     fn drop(&mut self) {
         self.end();
-        // Takes the news that still comes, so that nobody waits for room.
+        // Drain the channel so that the batch thread does not block on sending.
         while matches!(self.next(), Ok(Some(_))) {}
     }
 }
 
-/// Passes ended parts on to the program.
-struct ToProgram(SyncSender<News>);
+/// Sends finished parts to [`Parts`].
+struct PartReporter(SyncSender<PartEvent>);
 
-impl Reporter for ToProgram {
+impl ResultReporter for PartReporter {
     fn can_deliver_later(&self) -> bool {
         false
     }
 
-    fn ended(&mut self, record: &TaskRecord, spool: &Spool) -> io::Result<()> {
+    fn on_task_finished(&mut self, record: &TaskRecord, spool: &Spool) -> io::Result<()> {
         let mut bytes = Vec::new();
-        let result = match record.end.state {
-            // Nobody waits for it.
-            Lifecycle::Cancelled => return Ok(()),
-            Lifecycle::Completed => {
-                record.open(spool)?.map(|mut result| result.read_to_end(&mut bytes)).transpose()?;
+        let result = match record.outcome.state {
+            // Cancelled parts are never returned to the program.
+            TaskLifecycle::Cancelled => return Ok(()),
+            TaskLifecycle::Completed => {
+                record.open_result(spool)?.map(|mut reader| reader.read_to_end(&mut bytes)).transpose()?;
                 Ok(bytes)
             }
-            _ => Err(record.end.reason.clone().unwrap_or_default()),
+            _ => Err(record.outcome.reason.clone().unwrap_or_default()),
         };
-        // Sending fails only if the program has dropped its parts.
-        let _ = self.0.send(News::Ended(Part { number: record.end.task.index, result, host: record.host.clone() }));
+        // Sending fails only if the program has dropped its `Parts`.
+        let _ = self.0.send(PartEvent::PartFinished(Part {
+            number: record.outcome.task.index,
+            result,
+            host: record.host.clone(),
+        }));
         Ok(())
     }
 }

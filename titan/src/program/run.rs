@@ -1,18 +1,18 @@
-//! The results of a batch that this program runs or downloads.
+//! Iterates over the results of a batch that this program runs or downloads.
 
 use std::io;
 use std::sync::mpsc::{self, Receiver, SyncSender};
 
 use titan_config::Error;
-use titan_engine::sinks::Reporter;
+use titan_engine::sinks::ResultReporter;
 use titan_engine::sinks::record::TaskRecord;
-use titan_manager::Lifecycle;
-use titan_store::ending::Ending;
+use titan_manager::TaskLifecycle;
+use titan_store::shutdown::ShutdownReason;
 use titan_store::spool::Spool;
 
 use super::batch::{Batch, BatchStatus};
 use super::error::BatchError;
-use super::running::{RunResult, Running, Startable};
+use super::runner::{BatchRunner, BatchThread, RunResult};
 use super::task_result::TaskResult;
 
 /// How a task ended in a [`Run`].
@@ -23,8 +23,8 @@ pub enum TaskStatus {
     Completed,
     /// All attempts of the task failed.
     Failed,
-    /// The task was stopped or never started, for example because a job that it depends on failed. If the whole batch was interrupted,
-    /// the task runs when that is resumed.
+    /// The task was stopped or never started, for example because a dependency failed. If the batch was interrupted,
+    /// the task runs again when the batch is resumed.
     Cancelled,
 }
 
@@ -34,7 +34,7 @@ pub enum TaskStatus {
 pub struct FinishedTask {
     /// The name of the task's job.
     pub job: String,
-    /// The position of the task in its job, from 0.
+    /// The zero-based index of the task in its job.
     pub index: u32,
     /// How the task ended.
     pub status: TaskStatus,
@@ -42,46 +42,49 @@ pub struct FinishedTask {
     pub result: TaskResult,
 }
 
-/// A running batch, and an iterator over the tasks of its commands as they finish.
+/// A running batch, and an iterator that yields its command tasks as they finish.
 ///
-/// The batch waits while a result has not been taken. Dropping a `Run` interrupts the batch like Ctrl-C, and blocks until its tasks
-/// have stopped; [`Batch::resume`] then delivers the remaining results. A detached batch keeps running instead.
+/// The batch waits until each result has been consumed. Dropping a `Run` interrupts the batch like Ctrl-C, and blocks
+/// until its tasks have stopped; [`Batch::resume`] then delivers the remaining results. A detached batch keeps running
+/// when its `Run` is dropped.
 #[derive(Debug)]
 pub struct Run {
     batch: Batch,
-    active: Option<Active>,
+    active: Option<ActiveRun>,
 }
 
 #[derive(Debug)]
-struct Active {
-    running: Running,
-    tasks: Receiver<FinishedTask>,
-    end: Receiver<RunResult>,
+struct ActiveRun {
+    batch_thread: BatchThread,
+    task_receiver: Receiver<FinishedTask>,
+    result_receiver: Receiver<RunResult>,
 }
 
 impl Run {
-    /// Starts to run a batch. `None` stands for one that has nothing left to do.
-    pub(super) fn new(batch: Batch, startable: Option<Startable>) -> Result<Self, BatchError> {
-        let Some(startable) = startable else { return Ok(Self { batch, active: None }) };
-        // Without a buffer, a result counts as delivered only once the program has it.
-        let (sender, tasks) = mpsc::sync_channel(0);
-        let (end_sender, end) = mpsc::channel();
-        let jobs = startable.open.batch.jobs.iter().map(|job| job.name.clone()).collect();
-        let running =
-            startable.spawn(Box::new(TaskSender { sender, jobs }), move |result| drop(end_sender.send(result)))?;
-        Ok(Self { batch, active: Some(Active { running, tasks, end }) })
+    /// Starts running a batch. If `runner` is `None`, the batch has no remaining work and the iterator is empty.
+    pub(super) fn new(batch: Batch, runner: Option<BatchRunner>) -> Result<Self, BatchError> {
+        let Some(runner) = runner else { return Ok(Self { batch, active: None }) };
+        // Use an unbuffered channel, so that a result counts as delivered only once the program has received it.
+        let (sender, task_receiver) = mpsc::sync_channel(0);
+        let (result_sender, result_receiver) = mpsc::channel();
+        let job_names = runner.open_batch.batch.jobs.iter().map(|job| job.name.clone()).collect();
+        let batch_thread = runner.spawn(Box::new(FinishedTaskReporter { sender, job_names }), move |result| {
+            drop(result_sender.send(result));
+        })?;
+        Ok(Self { batch, active: Some(ActiveRun { batch_thread, task_receiver, result_receiver }) })
     }
 
-    /// Returns the batch, which stays usable after this run.
+    /// Returns the batch, which remains usable after this run has ended.
     pub fn batch(&self) -> &Batch {
         &self.batch
     }
 
-    /// Discards the remaining results, and returns the status of the batch when this run has ended.
+    /// Waits for this run to end, discarding the remaining results, and returns the status of the batch.
+    ///
+    /// The state is still [`BatchState::Running`](crate::BatchState::Running) if another process detached the batch.
     ///
     /// # Errors
-    /// Fails like the iterator. Failed tasks are not an error: see [`BatchStatus::state`], which is still
-    /// `Running` if another process has detached the batch.
+    /// Fails if the iterator would return an error. Failed tasks are not an error; check [`BatchStatus::state`].
     pub fn wait(mut self) -> Result<BatchStatus, BatchError> {
         self.try_for_each(|task| task.map(drop))?;
         self.batch.status()
@@ -91,12 +94,14 @@ impl Run {
 impl Iterator for Run {
     type Item = Result<FinishedTask, BatchError>;
 
-    /// Blocks until the next task finishes. An error is the last item: no usable host remains, or a local write failed.
+    /// Blocks until the next task finishes.
+    ///
+    /// If no usable host remains or a local write fails, the error is returned as the last item.
     fn next(&mut self) -> Option<Self::Item> {
-        if let Ok(task) = self.active.as_ref()?.tasks.recv() {
+        if let Ok(task) = self.active.as_ref()?.task_receiver.recv() {
             return Some(Ok(task));
         }
-        match self.active.take()?.end.recv() {
+        match self.active.take()?.result_receiver.recv() {
             Ok(result) => result.err().map(|error| Err(BatchError(error))),
             Err(_) => Some(Err(Error::local("the thread running the batch panicked").into())),
         }
@@ -105,36 +110,37 @@ impl Iterator for Run {
 
 impl Drop for Run {
     fn drop(&mut self) {
-        if let Some(Active { running, tasks, end }) = self.active.take() {
-            running.stop(Ending::Interrupt);
-            drop(tasks);
-            let _ = end.recv();
+        if let Some(ActiveRun { batch_thread, task_receiver, result_receiver }) = self.active.take() {
+            batch_thread.stop(ShutdownReason::Interrupt);
+            drop(task_receiver);
+            let _ = result_receiver.recv();
         }
     }
 }
 
-struct TaskSender {
+/// Sends finished tasks to a [`Run`].
+struct FinishedTaskReporter {
     sender: SyncSender<FinishedTask>,
-    /// The name of each job.
-    jobs: Vec<String>,
+    job_names: Vec<String>,
 }
 
-impl Reporter for TaskSender {
-    fn ended(&mut self, record: &TaskRecord, spool: &Spool) -> io::Result<()> {
-        let status = match record.end.state {
-            Lifecycle::Completed => TaskStatus::Completed,
-            Lifecycle::Failed => TaskStatus::Failed,
+impl ResultReporter for FinishedTaskReporter {
+    fn on_task_finished(&mut self, record: &TaskRecord, spool: &Spool) -> io::Result<()> {
+        let status = match record.outcome.state {
+            TaskLifecycle::Completed => TaskStatus::Completed,
+            TaskLifecycle::Failed => TaskStatus::Failed,
             _ => TaskStatus::Cancelled,
         };
-        let task = record.end.task;
-        let job = self.jobs[task.job.0 as usize].clone();
+        let task = record.outcome.task;
+        let job = self.job_names[task.job.0 as usize].clone();
         match self.sender.send(FinishedTask {
             job,
             index: task.index,
             status,
             result: TaskResult::read(record, spool)?,
         }) {
-            // The error leaves the result to the next run. A task that the interruption has stopped runs again anyway.
+            // The `Run` was dropped. Returning an error leaves the result undelivered, so the next run delivers it.
+            // That is unnecessary for a task that the interruption cancelled, because it runs again anyway.
             Err(_) if status != TaskStatus::Cancelled => Err(io::ErrorKind::BrokenPipe.into()),
             _ => Ok(()),
         }

@@ -8,8 +8,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use titan_engine::sinks::record::TaskRecord;
-use titan_manager::Lifecycle;
-use titan_proto::capture::Channel;
+use titan_manager::TaskLifecycle;
+use titan_proto::capture::CaptureChannel;
 use titan_store::spool::Spool;
 
 /// The result of a finished task, whether it succeeded or failed.
@@ -41,23 +41,23 @@ impl TaskResult {
     pub(super) fn read(record: &TaskRecord, spool: &Spool) -> io::Result<Self> {
         let mut stdout = Vec::new();
         let mut stderr = Vec::new();
-        record.each_piece(spool, |channel, bytes| {
-            let stream = if channel == Channel::Stdout { &mut stdout } else { &mut stderr };
+        record.for_each_output_chunk(spool, |channel, bytes| {
+            let stream = if channel == CaptureChannel::Stdout { &mut stdout } else { &mut stderr };
             stream.extend_from_slice(bytes);
             Ok(())
         })?;
-        let process = record.end.process.unwrap_or_default();
+        let process = record.outcome.process.unwrap_or_default();
         Ok(Self {
-            values: record.asked.values.iter().cloned().map(OsString::from_vec).collect(),
-            is_completed: record.end.state == Lifecycle::Completed,
-            exit: process.exit,
+            values: record.invocation.values.iter().cloned().map(OsString::from_vec).collect(),
+            is_completed: record.outcome.state == TaskLifecycle::Completed,
+            exit: process.exit_code,
             signal: process.signal,
-            reason: record.end.reason.clone(),
+            reason: record.outcome.reason.clone(),
             stdout,
             stderr,
-            files: record.committed.clone(),
+            files: record.output_paths.clone(),
             host: record.host.clone(),
-            wall: record.wall(),
+            wall: record.wall_time(),
         })
     }
 

@@ -1,25 +1,25 @@
-//! The tasks of a running command, and their results.
+//! Submits tasks to a running command and iterates over their results.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, Receiver, SyncSender};
 
 use titan_config::Error;
-use titan_config::values::combine::{Rows, Values};
-use titan_engine::run::Options;
-use titan_engine::sinks::Reporter;
+use titan_config::values::combine::{ValueRow, ValueRows};
+use titan_engine::run::EngineOptions;
+use titan_engine::sinks::ResultReporter;
 use titan_engine::sinks::record::TaskRecord;
 use titan_spec::batch::Batch as BatchSpec;
-use titan_store::ending::Ending;
+use titan_store::shutdown::ShutdownReason;
 use titan_store::spool::Spool;
 
 use super::Value;
 use super::batch::Batch;
-use super::running::{RunResult, Running, Startable, to_error};
+use super::runner::{BatchRunner, BatchThread, RunResult, to_public_error};
 use super::task_result::TaskResult;
 
-/// Results that may wait for the program. Beyond them tasks wait.
-const MAX_WAITING: usize = 64;
+/// Capacity of the result channel. When it is full, backpressure pauses the batch.
+const MAX_BUFFERED_RESULTS: usize = 64;
 
 /// An iterator over the results of a running [`Command`](crate::Command), in the order in which tasks finish.
 ///
@@ -28,62 +28,73 @@ const MAX_WAITING: usize = 64;
 #[derive(Debug)]
 pub struct Tasks {
     batch: Batch,
-    running: Running,
-    /// Takes the values of further tasks.
-    more: Option<mpsc::Sender<Values>>,
-    news: Receiver<News>,
-    /// Number of tasks that were added and haven't come back.
-    open: u64,
-    /// True if the values that the command began with aren't all taken.
-    is_growing: bool,
-    /// True if the batch has stopped a task, so that its end, and the reason for it, will follow.
+    batch_thread: BatchThread,
+    /// Sends the values passed to [`Tasks::add`]. `None` once the batch has exited.
+    value_sender: Option<mpsc::Sender<ValueRow>>,
+    events: Receiver<CommandEvent>,
+    /// Number of submitted tasks whose results have not been returned yet.
+    pending_count: u64,
+    /// Whether the iterator passed to `Command::map` may yield more values.
+    has_more_initial_values: bool,
+    /// Whether the batch has cancelled a task. If so, a `BatchExited` event with the reason will follow.
     is_stopping: bool,
 }
 
-/// News for the program.
-enum News {
-    /// A task was made of one of the values that the command began with.
-    Taken,
-    /// There are no more such values.
-    AllTaken,
-    Done(Box<TaskResult>),
-    Ended(RunResult),
+/// An event that the batch sends to [`Tasks`].
+enum CommandEvent {
+    /// A task was created from a value of the iterator passed to `Command::map`.
+    InitialValueConsumed,
+    InitialValuesExhausted,
+    TaskFinished(Box<TaskResult>),
+    BatchExited(RunResult),
 }
 
 impl Tasks {
     pub(super) fn start(
         batch: BatchSpec,
-        store: Option<&Path>,
-        values: Box<dyn Iterator<Item = Values> + Send>,
+        batch_dir: Option<&Path>,
+        values: Box<dyn Iterator<Item = ValueRow> + Send>,
     ) -> Result<Self, Error> {
-        let (reports, news) = mpsc::sync_channel(MAX_WAITING);
-        let (more, added) = mpsc::channel();
-        let taken = reports.clone();
-        let all_taken = reports.clone();
-        let ended = reports.clone();
-        let values = values.inspect(move |_| drop(taken.send(News::Taken)));
-        let last = std::iter::once_with(move || drop(all_taken.send(News::AllTaken))).filter_map(|()| None);
-        let given: Rows = Box::new(values.chain(last).chain(added).map(Ok));
-        let reporter = Box::new(ToProgram(reports));
-        let options = Options { given: Some(given), ..Options::default() };
-        let startable = Startable::create(batch, store, options).map_err(to_error)?;
-        let batch = Batch::of(&startable);
-        let running = startable.spawn(reporter, move |end| drop(ended.send(News::Ended(end))))?;
-        Ok(Self { batch, running, more: Some(more), news, open: 0, is_growing: true, is_stopping: false })
+        let (event_sender, events) = mpsc::sync_channel(MAX_BUFFERED_RESULTS);
+        let (value_sender, added_values) = mpsc::channel();
+        let consumed_sender = event_sender.clone();
+        let exhausted_sender = event_sender.clone();
+        let exit_sender = event_sender.clone();
+        let values = values.inspect(move |_| drop(consumed_sender.send(CommandEvent::InitialValueConsumed)));
+        let end_notifier =
+            std::iter::once_with(move || drop(exhausted_sender.send(CommandEvent::InitialValuesExhausted)))
+                .filter_map(|()| None);
+        let rows: ValueRows = Box::new(values.chain(end_notifier).chain(added_values).map(Ok));
+        let reporter = Box::new(TaskResultReporter(event_sender));
+        let options = EngineOptions { dynamic_values: Some(rows), ..EngineOptions::default() };
+        let runner = BatchRunner::create(batch, batch_dir, options).map_err(to_public_error)?;
+        let batch = Batch::from_runner(&runner);
+        let batch_thread =
+            runner.spawn(reporter, move |result| drop(exit_sender.send(CommandEvent::BatchExited(result))))?;
+        Ok(Self {
+            batch,
+            batch_thread,
+            value_sender: Some(value_sender),
+            events,
+            pending_count: 0,
+            has_more_initial_values: true,
+            is_stopping: false,
+        })
     }
 
     /// Submits a task. An array or a vector creates a single task with multiple values.
     pub fn add(&mut self, value: impl Value) {
-        // Sending fails only when the batch is over, and then the next result is the reason.
-        if let Some(more) = &self.more {
-            let _ = more.send(value.into_values());
-            self.open += 1;
+        // Sending fails only if the batch has exited, in which case `next` returns the reason.
+        if let Some(value_sender) = &self.value_sender {
+            let _ = value_sender.send(value.into_values());
+            self.pending_count += 1;
         }
     }
 
-    /// Downloads the files that finished tasks have written and that were not downloaded, like `titan fetch`. Returns
-    /// the new subdirectories of `directory`, one per attempt. The failed attempts of completed tasks are left out,
-    /// unless the command has a checkpoint.
+    /// Downloads the files that finished tasks left on their hosts, like `titan fetch`.
+    ///
+    /// Returns the new subdirectories of `directory`, one per attempt. The failed attempts of completed tasks are
+    /// skipped unless the command has a checkpoint.
     ///
     /// # Errors
     /// Fails if a host cannot be reached or a file cannot be written. The other files are still downloaded.
@@ -91,16 +102,18 @@ impl Tasks {
         self.batch.fetch(directory.as_ref())
     }
 
-    /// Describes how the results so far differ from those of a local run, as `titan map` does: conflicts, outputs that
-    /// were not written, files that were not downloaded, and problems of hosts or of the Python environment. Tasks are
-    /// numbered from 1 in the order of their submission. The text is meant for people, and may change.
+    /// Returns the warnings that `titan map` would print for the results so far.
     ///
-    /// Older files among the outputs are reported only once the iterator has returned all results.
+    /// They cover conflicts, outputs that were not written, files that were not downloaded, and problems with hosts or
+    /// the Python environment. Tasks are numbered from 1 in submission order. The text is meant for people, and may
+    /// change between versions.
+    ///
+    /// Stale files among the outputs are reported only after the iterator has returned all results.
     ///
     /// # Errors
     /// Fails if the batch directory cannot be read.
     pub fn warnings(&self) -> Result<Vec<String>, Error> {
-        self.batch.all_warnings(self.open == 0 && !self.is_growing)
+        self.batch.all_warnings(self.pending_count == 0 && !self.has_more_initial_values)
     }
 }
 
@@ -112,21 +125,21 @@ impl Iterator for Tasks {
     /// # Errors
     /// Fails if the batch cannot continue: no usable host remains, or results cannot be stored on the local machine.
     fn next(&mut self) -> Option<Self::Item> {
-        while self.open > 0 || self.is_growing || self.is_stopping {
-            match self.news.recv().ok()? {
-                News::Taken => self.open += 1,
-                News::AllTaken => self.is_growing = false,
-                News::Done(done) => {
-                    self.open -= 1;
-                    self.is_stopping |= !done.is_completed && done.reason.is_none();
-                    return Some(Ok(*done));
+        while self.pending_count > 0 || self.has_more_initial_values || self.is_stopping {
+            match self.events.recv().ok()? {
+                CommandEvent::InitialValueConsumed => self.pending_count += 1,
+                CommandEvent::InitialValuesExhausted => self.has_more_initial_values = false,
+                CommandEvent::TaskFinished(result) => {
+                    self.pending_count -= 1;
+                    self.is_stopping |= !result.is_completed && result.reason.is_none();
+                    return Some(Ok(*result));
                 }
-                News::Ended(ended) => {
-                    self.open = 0;
-                    self.is_growing = false;
-                    self.more = None;
+                CommandEvent::BatchExited(result) => {
+                    self.pending_count = 0;
+                    self.has_more_initial_values = false;
+                    self.value_sender = None;
                     self.is_stopping = false;
-                    return ended.err().map(|error| Err(to_error(error)));
+                    return result.err().map(|error| Err(to_public_error(error)));
                 }
             }
         }
@@ -136,27 +149,27 @@ impl Iterator for Tasks {
 
 impl Drop for Tasks {
     fn drop(&mut self) {
-        self.more = None;
-        if self.open > 0 || self.is_growing {
-            self.running.stop(Ending::Dropped);
+        self.value_sender = None;
+        if self.pending_count > 0 || self.has_more_initial_values {
+            self.batch_thread.stop(ShutdownReason::Dropped);
         }
-        // Takes the news that still comes, so that nobody waits for room.
-        while !matches!(self.news.recv(), Err(_) | Ok(News::Ended(_))) {}
+        // Drain the channel so that the batch thread does not block on sending.
+        while !matches!(self.events.recv(), Err(_) | Ok(CommandEvent::BatchExited(_))) {}
     }
 }
 
-/// Passes ended tasks on to the program.
-struct ToProgram(SyncSender<News>);
+/// Sends task results to [`Tasks`].
+struct TaskResultReporter(SyncSender<CommandEvent>);
 
-impl Reporter for ToProgram {
+impl ResultReporter for TaskResultReporter {
     fn can_deliver_later(&self) -> bool {
         false
     }
 
-    fn ended(&mut self, record: &TaskRecord, spool: &Spool) -> io::Result<()> {
-        let done = TaskResult::read(record, spool)?;
-        // Sending fails only if the program has dropped its tasks.
-        let _ = self.0.send(News::Done(Box::new(done)));
+    fn on_task_finished(&mut self, record: &TaskRecord, spool: &Spool) -> io::Result<()> {
+        let result = TaskResult::read(record, spool)?;
+        // Sending fails only if the program has dropped its `Tasks`.
+        let _ = self.0.send(CommandEvent::TaskFinished(Box::new(result)));
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! Values of Rust that a task can be made of.
+//! Converts Rust values into the input values of a task.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -22,8 +22,8 @@ impl Value for PathBuf {
     }
 }
 
-/// Makes values of types that can be written.
-macro_rules! written {
+/// Implements [`Value`] for types that implement `Display`.
+macro_rules! impl_value_via_to_string {
     ($($type:ty),*) => {$(
         impl Value for $type {
             fn into_values(self) -> Vec<Vec<u8>> {
@@ -33,7 +33,7 @@ macro_rules! written {
     )*};
 }
 
-written!(&str, String, i32, i64, u32, u64, usize, f32, f64);
+impl_value_via_to_string!(&str, String, i32, i64, u32, u64, usize, f32, f64);
 
 /// Multiple values for one task, available as `{1}`, `{2}` and so on.
 impl<V: Value> Value for Vec<V> {

@@ -5,19 +5,19 @@ use std::sync::Mutex;
 use titan_lifecycle::Frontend;
 use titan_platform::sync::lock;
 
-/// Later warnings are dropped.
+/// Maximum number of stored warnings. Any further warnings are dropped.
 const MAX_WARNINGS: usize = 1_000;
 
 #[derive(Debug, Default)]
-pub(super) struct Warnings(Mutex<Vec<String>>);
+pub(super) struct WarningCollector(Mutex<Vec<String>>);
 
-impl Warnings {
-    pub(super) fn all(&self) -> Vec<String> {
+impl WarningCollector {
+    pub(super) fn to_vec(&self) -> Vec<String> {
         lock(&self.0).clone()
     }
 }
 
-impl Frontend for Warnings {
+impl Frontend for WarningCollector {
     fn warn(&self, message: &str) {
         let mut warnings = lock(&self.0);
         if warnings.len() < MAX_WARNINGS {

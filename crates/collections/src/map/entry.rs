@@ -1,43 +1,43 @@
-//! The result of a lookup, through which the map can be changed without another search.
+//! The entry API, which inspects and modifies a key's value with a single lookup.
 
-use super::{Position, SortedMap};
+use super::{EntryPosition, SortedMap};
 
-/// The entry of a key.
-pub enum Entry<'a, K, V> {
-    /// The key has a value.
+/// A view into a single entry of a [`SortedMap`].
+pub enum MapEntry<'a, K, V> {
+    /// The key is present.
     Occupied(OccupiedEntry<'a, K, V>),
-    /// The key has no value.
+    /// The key is absent.
     Vacant(VacantEntry<'a, K, V>),
 }
 
-/// The entry of a key that has a value.
+/// A view into an occupied entry of a [`SortedMap`].
 pub struct OccupiedEntry<'a, K, V> {
     pub(super) map: &'a mut SortedMap<K, V>,
-    pub(super) position: Position,
+    pub(super) position: EntryPosition,
 }
 
-/// The entry of a key that has no value.
+/// A view into a vacant entry of a [`SortedMap`].
 pub struct VacantEntry<'a, K, V> {
     pub(super) map: &'a mut SortedMap<K, V>,
-    pub(super) position: Position,
+    pub(super) position: EntryPosition,
     pub(super) key: K,
 }
 
-impl<'a, K, V> Entry<'a, K, V> {
-    /// Returns the value, after inserting this one if there is none.
+impl<'a, K, V> MapEntry<'a, K, V> {
+    /// Inserts `value` if the entry is vacant, and returns the entry's value.
     pub fn or_insert(self, value: V) -> &'a mut V {
         self.or_insert_with(|| value)
     }
 
-    /// Returns the value, after creating it if there is none.
-    pub fn or_insert_with(self, create: impl FnOnce() -> V) -> &'a mut V {
+    /// Inserts the result of `default` if the entry is vacant, and returns the entry's value.
+    pub fn or_insert_with(self, default: impl FnOnce() -> V) -> &'a mut V {
         match self {
             Self::Occupied(entry) => entry.into_mut(),
-            Self::Vacant(entry) => entry.insert(create()),
+            Self::Vacant(entry) => entry.insert(default()),
         }
     }
 
-    /// Returns the value, after inserting the default if there is none.
+    /// Inserts the default value if the entry is vacant, and returns the entry's value.
     pub fn or_default(self) -> &'a mut V
     where
         V: Default,
@@ -49,20 +49,20 @@ impl<'a, K, V> Entry<'a, K, V> {
 impl<'a, K, V> OccupiedEntry<'a, K, V> {
     /// Returns the key.
     pub fn key(&self) -> &K {
-        &self.map.at(self.position).0
+        &self.map.entry_at(self.position).0
     }
 
     /// Returns the value.
     pub fn get(&self) -> &V {
-        &self.map.at(self.position).1
+        &self.map.entry_at(self.position).1
     }
 
-    /// Returns the mutable value.
+    /// Returns a mutable reference to the value.
     pub fn get_mut(&mut self) -> &mut V {
         self.map.value_at_mut(self.position)
     }
 
-    /// Returns the mutable value, for as long as the map is borrowed.
+    /// Converts the entry into a mutable reference to its value, with the lifetime of the map borrow.
     pub fn into_mut(self) -> &'a mut V {
         self.map.value_at_mut(self.position)
     }
@@ -74,7 +74,7 @@ impl<'a, K, V> OccupiedEntry<'a, K, V> {
 }
 
 impl<'a, K, V> VacantEntry<'a, K, V> {
-    /// Gives the key a value.
+    /// Inserts `value` under the entry's key, and returns a mutable reference to it.
     pub fn insert(self, value: V) -> &'a mut V {
         self.map.insert_at(self.position, self.key, value)
     }

@@ -1,4 +1,4 @@
-//! The host key `advertise`: the address at which the daemons of other hosts reach a host's daemon.
+//! The `advertise` key of a host: the address that other host daemons use to connect to this host's daemon.
 
 use std::net::IpAddr;
 
@@ -6,8 +6,9 @@ use super::Host;
 use super::destination::{Destination, DestinationError};
 use crate::ValueError;
 
-/// The entry of [`Host::env`] that holds the key's value. A new field would break programs that build a `Host` literal.
-pub(super) const VARIABLE: &str = "TITAN_ADVERTISE";
+/// Key under which the address is stored in [`Host::env`]. A dedicated field would break programs that construct `Host`
+/// with a struct literal.
+pub(super) const ENV_KEY: &str = "TITAN_ADVERTISE";
 const MAX_NAME_BYTES: usize = 253;
 const MAX_LABEL_BYTES: usize = 63;
 
@@ -16,7 +17,7 @@ const MAX_LABEL_BYTES: usize = 63;
 pub struct Advertise {
     /// DNS name or IP address (IPv6 without brackets).
     pub host: String,
-    /// Port to connect to. If `None`, the port that the host's daemon listens on.
+    /// Port to connect to. Defaults to the port that the host's daemon listens on.
     pub port: Option<u16>,
 }
 
@@ -24,27 +25,27 @@ impl Host {
     /// Returns the value of the host's `advertise` key.
     #[doc(hidden)]
     pub fn advertise(&self) -> Option<Advertise> {
-        Advertise::parse(self.env.get(VARIABLE)?).ok()
+        Advertise::parse(self.env.get(ENV_KEY)?).ok()
     }
 }
 
 impl Advertise {
     /// Parses `ADDRESS` or `ADDRESS:PORT`.
     pub(super) fn parse(text: &str) -> Result<Self, ValueError> {
-        let invalid =
+        let invalid_address =
             ValueError::new("not an IP address or DNS name", r#"expected "ADDRESS", "ADDRESS:PORT" or "[IPV6]:PORT""#);
         let (host, port) = match Destination::parse(text) {
             Ok(Destination { user: None, host, port }) => (host, port),
             Err(DestinationError::Port { .. }) => {
                 return Err(ValueError::new("invalid port", "use a number from 1 to 65535"));
             }
-            Ok(_) | Err(_) => return Err(invalid),
+            Ok(_) | Err(_) => return Err(invalid_address),
         };
         match host.parse::<IpAddr>() {
             Ok(address) if address.is_unspecified() || address.is_multicast() => {
                 Err(ValueError::new("not the address of a single host", "use the address that other hosts connect to"))
             }
-            Err(_) if !is_dns_name(&host) => Err(invalid),
+            Err(_) if !is_dns_name(&host) => Err(invalid_address),
             Ok(_) | Err(_) => Ok(Self { host, port }),
         }
     }
@@ -66,15 +67,15 @@ fn is_dns_name(name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::tests::{parse, refusal};
+    use crate::cluster::tests::{parse, parse_error};
     use crate::cluster::{Host, Reach};
 
-    fn file(address: &str) -> String {
+    fn cluster_file(address: &str) -> String {
         format!("[[host]]\nssh = 'a'\nadvertise = '{address}'\n")
     }
 
     #[test]
-    fn addresses_and_names_are_read_with_or_without_a_port() {
+    fn parses_address_or_name_with_optional_port() {
         for (text, host, port) in [
             ("203.0.113.7", "203.0.113.7", None),
             ("203.0.113.7:7070", "203.0.113.7", Some(7070)),
@@ -83,39 +84,42 @@ mod tests {
             ("2001:db8::1", "2001:db8::1", None),
             ("[2001:db8::1]:7070", "2001:db8::1", Some(7070)),
         ] {
-            assert_eq!(parse(&file(text)).hosts[0].advertise(), Some(Advertise { host: host.to_owned(), port }));
+            assert_eq!(
+                parse(&cluster_file(text)).hosts[0].advertise(),
+                Some(Advertise { host: host.to_owned(), port })
+            );
         }
     }
 
     #[test]
-    fn an_invalid_address_is_refused_with_its_location() {
+    fn invalid_address_error_includes_location() {
         let malformed = ["", ":7070", "ann@gate", "a b", "a..b", "a-.b", "10.0.0.256", "[gate]:1", "fe80::1%eth0"];
-        for (texts, problem) in [
+        for (addresses, expected) in [
             (&malformed[..], "not an IP address or DNS name"),
             (&["gate:", "gate:0", "gate:65536"], "invalid port"),
             (&["0.0.0.0", "[::]:7070", "224.0.0.1"], "not the address of a single host"),
         ] {
-            for text in texts {
-                let error = refusal(&file(text));
-                assert!(error.contains(problem) && error.contains("cluster.toml:3:13"), "{text}: {error}");
+            for address in addresses {
+                let error = parse_error(&cluster_file(address));
+                assert!(error.contains(expected) && error.contains("cluster.toml:3:13"), "{address}: {error}");
             }
         }
     }
 
     #[test]
-    fn a_slurm_pool_cannot_advertise_an_address() {
-        let error = refusal("[[host]]\nslurm = '-p batch'\nadvertise = 'gate'\n");
+    fn slurm_pool_rejects_advertise_key() {
+        let error = parse_error("[[host]]\nslurm = '-p batch'\nadvertise = 'gate'\n");
         assert!(error.contains("'advertise' does not apply to Slurm hosts"), "{error}");
     }
 
     #[test]
-    fn the_address_is_stored_only_if_it_is_set() {
-        let plain = Host::new("a", Reach::Local);
-        let advertised = parse(&file("gate:7070")).hosts.remove(0);
-        for host in [plain, advertised] {
-            let stored = serde_json::to_string(&host).unwrap();
-            assert_eq!(stored.contains(VARIABLE), host.advertise().is_some());
-            assert_eq!(serde_json::from_str::<Host>(&stored).unwrap(), host);
+    fn address_is_serialized_only_when_set() {
+        let default_host = Host::new("a", Reach::Local);
+        let advertising_host = parse(&cluster_file("gate:7070")).hosts.remove(0);
+        for host in [default_host, advertising_host] {
+            let json = serde_json::to_string(&host).unwrap();
+            assert_eq!(json.contains(ENV_KEY), host.advertise().is_some());
+            assert_eq!(serde_json::from_str::<Host>(&json).unwrap(), host);
         }
     }
 }

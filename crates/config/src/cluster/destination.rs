@@ -60,19 +60,21 @@ pub enum DestinationError {
 impl Destination {
     /// Parses and validates a destination.
     pub fn parse(text: &str) -> Result<Self, DestinationError> {
-        let shown = || shorten(text);
-        if let Some(what) = text.chars().find_map(forbidden) {
-            return Err(DestinationError::Character { text: shown(), what });
+        let display_text = || shorten(text);
+        if let Some(description) = text.chars().find_map(describe_forbidden_char) {
+            return Err(DestinationError::Character { text: display_text(), what: description });
         }
-        let (user, place) = match text.rsplit_once('@') {
-            Some((user, place)) => (Some(user), place),
+        let (user, host_port) = match text.rsplit_once('@') {
+            Some((user, host_port)) => (Some(user), host_port),
             None => (None, text),
         };
-        let (host, port) = split_port(place)?;
-        for (part, name) in [(user, "user"), (Some(host), "host")] {
+        let (host, port) = split_port(host_port)?;
+        for (part, part_name) in [(user, "user"), (Some(host), "host")] {
             match part {
-                Some("") => return Err(DestinationError::Empty { text: shown(), part: name }),
-                Some(part) if part.starts_with('-') => return Err(DestinationError::LeadingDash { text: shown() }),
+                Some("") => return Err(DestinationError::Empty { text: display_text(), part: part_name }),
+                Some(part) if part.starts_with('-') => {
+                    return Err(DestinationError::LeadingDash { text: display_text() });
+                }
                 _ => {}
             }
         }
@@ -93,7 +95,7 @@ impl fmt::Display for Destination {
     }
 }
 
-fn forbidden(c: char) -> Option<&'static str> {
+fn describe_forbidden_char(c: char) -> Option<&'static str> {
     match c {
         _ if c.is_control() => Some("a control character"),
         _ if c.is_whitespace() => Some("whitespace"),
@@ -103,37 +105,37 @@ fn forbidden(c: char) -> Option<&'static str> {
 }
 
 /// Splits `HOST[:PORT]`, where the host may be an IPv6 address, bare or in brackets.
-fn split_port(place: &str) -> Result<(&str, Option<u16>), DestinationError> {
-    let ipv6_error = || DestinationError::Ipv6 { text: shorten(place) };
-    if let Some(bracketed) = place.strip_prefix('[') {
+fn split_port(host_port: &str) -> Result<(&str, Option<u16>), DestinationError> {
+    let ipv6_error = || DestinationError::Ipv6 { text: shorten(host_port) };
+    if let Some(bracketed) = host_port.strip_prefix('[') {
         let (address, rest) = bracketed.split_once(']').ok_or_else(ipv6_error)?;
         let port = match rest.strip_prefix(':') {
-            Some(port) => Some(port_number(place, port)?),
+            Some(port) => Some(parse_port(host_port, port)?),
             None if rest.is_empty() => None,
             None => return Err(ipv6_error()),
         };
         return if is_ipv6(address) { Ok((address, port)) } else { Err(ipv6_error()) };
     }
-    match place.split_once(':') {
-        None => Ok((place, None)),
+    match host_port.split_once(':') {
+        None => Ok((host_port, None)),
         Some((_, rest)) if rest.contains(':') => {
-            if is_ipv6(place) {
-                Ok((place, None))
+            if is_ipv6(host_port) {
+                Ok((host_port, None))
             } else {
                 Err(ipv6_error())
             }
         }
-        Some((host, port)) => Ok((host, Some(port_number(place, port)?))),
+        Some((host, port)) => Ok((host, Some(parse_port(host_port, port)?))),
     }
 }
 
-fn port_number(place: &str, digits: &str) -> Result<u16, DestinationError> {
+fn parse_port(host_port: &str, digits: &str) -> Result<u16, DestinationError> {
     let all_digits = digits.bytes().all(|digit| digit.is_ascii_digit());
     let port = digits.parse().ok().filter(|port| *port != 0 && all_digits);
-    port.ok_or_else(|| DestinationError::Port { text: shorten(place) })
+    port.ok_or_else(|| DestinationError::Port { text: shorten(host_port) })
 }
 
-/// An address, perhaps with the network interface that it is reached by: `fe80::1%eth0`.
+/// Returns `true` for an IPv6 address with an optional zone ID, such as `fe80::1%eth0`.
 fn is_ipv6(text: &str) -> bool {
     let (address, interface) = text.split_once('%').unwrap_or((text, "lo"));
     !interface.is_empty() && address.parse::<Ipv6Addr>().is_ok()
@@ -145,7 +147,7 @@ mod tests {
 
     use super::*;
 
-    fn parts(text: &str) -> (Option<&str>, String, Option<u16>) {
+    fn parse_parts(text: &str) -> (Option<&str>, String, Option<u16>) {
         let destination = Destination::parse(text).expect(text);
         let user = text.rsplit_once('@').map(|(user, _)| user);
         assert_eq!(destination.user.as_deref(), user);
@@ -153,32 +155,32 @@ mod tests {
     }
 
     #[test]
-    fn each_form_is_taken_apart() {
-        assert_eq!(parts("render1"), (None, "render1".into(), None));
-        assert_eq!(parts("ann@render1:2222"), (Some("ann"), "render1".into(), Some(2222)));
-        assert_eq!(parts("ann@corp.example@gate"), (Some("ann@corp.example"), "gate".into(), None));
-        assert_eq!(parts("[::1]:22"), (None, "::1".into(), Some(22)));
-        assert_eq!(parts("ann@fe80::1%eth0"), (Some("ann"), "fe80::1%eth0".into(), None));
+    fn parses_user_host_and_port() {
+        assert_eq!(parse_parts("render1"), (None, "render1".into(), None));
+        assert_eq!(parse_parts("ann@render1:2222"), (Some("ann"), "render1".into(), Some(2222)));
+        assert_eq!(parse_parts("ann@corp.example@gate"), (Some("ann@corp.example"), "gate".into(), None));
+        assert_eq!(parse_parts("[::1]:22"), (None, "::1".into(), Some(22)));
+        assert_eq!(parse_parts("ann@fe80::1%eth0"), (Some("ann"), "fe80::1%eth0".into(), None));
     }
 
     #[test]
-    fn a_refusal_names_the_reason() {
-        let say = |text| Destination::parse(text).expect_err("refused").to_string();
-        insta::assert_snapshot!(say(""), @"'' is missing the host (hint: use [USER@]HOST[:PORT])");
-        insta::assert_snapshot!(say("@render1"), @"'@render1' is missing the user (hint: use [USER@]HOST[:PORT])");
-        insta::assert_snapshot!(say("-oProxyCommand=x"), @"'-oProxyCommand=x' starts with '-', which ssh would parse as an option");
-        insta::assert_snapshot!(say("ann@-render1"), @"'ann@-render1' starts with '-', which ssh would parse as an option");
-        insta::assert_snapshot!(say("a\x1b[2J"), @r"'a\u{1b}[2J' contains a control character (hint: use USER@HOST:PORT or an alias from your ssh config)");
-        insta::assert_snapshot!(say("ssh://render1"), @"'ssh://render1' contains a '/' (hint: use USER@HOST:PORT or an alias from your ssh config)");
-        insta::assert_snapshot!(say("render1:0"), @"'render1:0' has an invalid port (hint: use a number from 1 to 65535)");
-        insta::assert_snapshot!(say("render1:+22"), @"'render1:+22' has an invalid port (hint: use a number from 1 to 65535)");
-        insta::assert_snapshot!(say("a:b:c"), @"'a:b:c' is not a valid IPv6 address (hint: use the form ::1, or [::1]:22 with a port)");
-        insta::assert_snapshot!(say("[::1]22"), @"'[::1]22' is not a valid IPv6 address (hint: use the form ::1, or [::1]:22 with a port)");
+    fn errors_explain_why_destination_is_invalid() {
+        let parse_error = |text| Destination::parse(text).unwrap_err().to_string();
+        insta::assert_snapshot!(parse_error(""), @"'' is missing the host (hint: use [USER@]HOST[:PORT])");
+        insta::assert_snapshot!(parse_error("@render1"), @"'@render1' is missing the user (hint: use [USER@]HOST[:PORT])");
+        insta::assert_snapshot!(parse_error("-oProxyCommand=x"), @"'-oProxyCommand=x' starts with '-', which ssh would parse as an option");
+        insta::assert_snapshot!(parse_error("ann@-render1"), @"'ann@-render1' starts with '-', which ssh would parse as an option");
+        insta::assert_snapshot!(parse_error("a\x1b[2J"), @r"'a\u{1b}[2J' contains a control character (hint: use USER@HOST:PORT or an alias from your ssh config)");
+        insta::assert_snapshot!(parse_error("ssh://render1"), @"'ssh://render1' contains a '/' (hint: use USER@HOST:PORT or an alias from your ssh config)");
+        insta::assert_snapshot!(parse_error("render1:0"), @"'render1:0' has an invalid port (hint: use a number from 1 to 65535)");
+        insta::assert_snapshot!(parse_error("render1:+22"), @"'render1:+22' has an invalid port (hint: use a number from 1 to 65535)");
+        insta::assert_snapshot!(parse_error("a:b:c"), @"'a:b:c' is not a valid IPv6 address (hint: use the form ::1, or [::1]:22 with a port)");
+        insta::assert_snapshot!(parse_error("[::1]22"), @"'[::1]22' is not a valid IPv6 address (hint: use the form ::1, or [::1]:22 with a port)");
     }
 
     proptest! {
         #[test]
-        fn no_part_can_be_taken_for_an_option(text in "[-@:\\[\\]a1% ]{0,12}|.*") {
+        fn components_never_look_like_ssh_options(text in "[-@:\\[\\]a1% ]{0,12}|.*") {
             if let Ok(destination) = Destination::parse(&text) {
                 prop_assert_eq!(Destination::parse(&destination.to_string()), Ok(destination.clone()));
                 let Destination { user, host, .. } = destination;

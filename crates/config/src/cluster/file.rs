@@ -1,4 +1,4 @@
-//! The cluster file as a whole: its tables, and the rule that no two hosts share a name.
+//! Parses the top-level tables of a cluster file, and checks that host names are unique.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -6,17 +6,17 @@ use std::path::Path;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::host::{self, Defaults};
+use super::host::{self, HostDefaults};
 use super::{Cluster, Host, Trust, scheduler, ssh, state};
 use crate::text::{printable, shorten};
-use crate::toml_file::{ConfigError, Problem, Problems, Rules, Section, parse_document};
+use crate::toml_file::{ConfigError, ErrorCollector, SectionReader, SectionSchema, SpannedError, parse_document};
 
-/// The tables of a cluster file.
-const FILE: Rules = Rules {
+/// The top-level tables of a cluster file.
+const ROOT_SCHEMA: SectionSchema = SectionSchema {
     name: "the file",
     keys: &["host", "defaults", "scheduler", "ssh", "state"],
     aliases: &[],
-    instead_of: &[
+    suggestions: &[
         ("hosts", "host"),
         ("default", "defaults"),
         ("worker", "host"),
@@ -30,51 +30,56 @@ impl Cluster {
     ///
     /// Paths are not resolved; see [`Cluster::anchor_paths`].
     pub fn parse(text: &str, path: &Path, trust: Trust) -> Result<Self, ConfigError> {
-        Self::parse_with(Problems::default(), text, path, trust)
+        Self::parse_with_collector(ErrorCollector::default(), text, path, trust)
     }
 
     /// Parses the cluster file of a batch that has already started, skipping checks that older versions of Titan lacked.
     pub fn parse_accepted(text: &str, path: &Path, trust: Trust) -> Result<Self, ConfigError> {
-        Self::parse_with(Problems::of_accepted(), text, path, trust)
+        Self::parse_with_collector(ErrorCollector::lenient(), text, path, trust)
     }
 
-    fn parse_with(mut problems: Problems, text: &str, path: &Path, trust: Trust) -> Result<Self, ConfigError> {
-        let file = printable(&path.to_string_lossy());
-        let document = parse_document(text, &file)?;
-        let hosts = host_tables(&mut Section::open(&FILE, &document, &mut problems));
+    fn parse_with_collector(
+        mut errors: ErrorCollector,
+        text: &str,
+        path: &Path,
+        trust: Trust,
+    ) -> Result<Self, ConfigError> {
+        let file_name = printable(&path.to_string_lossy());
+        let document = parse_document(text, &file_name)?;
+        let hosts = host_tables(&mut SectionReader::open(&ROOT_SCHEMA, &document, &mut errors));
         let tables = document.get_ref();
-        let scheduler = read_table(tables, "scheduler", &scheduler::RULES, &mut problems, scheduler::read);
-        let ssh = read_table(tables, "ssh", &ssh::RULES, &mut problems, |section| ssh::read(section, trust));
-        let state = read_table(tables, "state", &state::RULES, &mut problems, state::read);
-        let defaults = read_table(tables, "defaults", &host::DEFAULTS_RULES, &mut problems, Defaults::read);
-        let hosts = read_hosts(hosts, &defaults, trust, &mut problems);
-        problems.unless_any(&file, text, Self { hosts, scheduler, ssh, state })
+        let scheduler = read_table(tables, "scheduler", &scheduler::SCHEMA, &mut errors, scheduler::read);
+        let ssh = read_table(tables, "ssh", &ssh::SCHEMA, &mut errors, |section| ssh::read(section, trust));
+        let state = read_table(tables, "state", &state::SCHEMA, &mut errors, state::read);
+        let defaults = read_table(tables, "defaults", &host::DEFAULTS_SCHEMA, &mut errors, HostDefaults::read);
+        let hosts = read_hosts(hosts, &defaults, trust, &mut errors);
+        errors.into_result(&file_name, text, Self { hosts, scheduler, ssh, state })
     }
 }
 
-/// Reads a table of the file. One that is missing, or isn't a table, is as if it were empty.
+/// Reads the top-level table `name` with `read`. Returns the default value if the key is missing or is not a table.
 fn read_table<'t, T: Default>(
     tables: &'t DeTable<'t>,
     name: &str,
-    rules: &Rules,
-    problems: &mut Problems,
-    read: impl FnOnce(&mut Section<'t, '_>) -> T,
+    schema: &SectionSchema,
+    errors: &mut ErrorCollector,
+    read: impl FnOnce(&mut SectionReader<'t, '_>) -> T,
 ) -> T {
-    let section = tables.get(name).and_then(|value| Section::open_value(rules, value, problems));
+    let section = tables.get(name).and_then(|value| SectionReader::open_value(schema, value, errors));
     section.map(|mut section| read(&mut section)).unwrap_or_default()
 }
 
-fn host_tables<'t>(file: &mut Section<'t, '_>) -> &'t [Spanned<DeValue<'t>>] {
-    let Some(value) = file.value("host") else { return &[] };
+fn host_tables<'t>(root: &mut SectionReader<'t, '_>) -> &'t [Spanned<DeValue<'t>>] {
+    let Some(value) = root.value("host") else { return &[] };
     match value.get_ref() {
         DeValue::Array(hosts) => hosts,
         DeValue::Table(_) => {
-            let span = file.key_span("host");
-            file.problems().add(span, "host must be an array of tables", "use double brackets: [[host]]");
+            let span = root.key_span("host");
+            root.errors().add(span, "host must be an array of tables", "use double brackets: [[host]]");
             &[]
         }
         _ => {
-            file.refuse("host", "host must be an array of tables", "add a [[host]] table for each host");
+            root.reject_value("host", "host must be an array of tables", "add a [[host]] table for each host");
             &[]
         }
     }
@@ -82,23 +87,23 @@ fn host_tables<'t>(file: &mut Section<'t, '_>) -> &'t [Spanned<DeValue<'t>>] {
 
 fn read_hosts(
     tables: &[Spanned<DeValue<'_>>],
-    defaults: &Defaults,
+    defaults: &HostDefaults,
     trust: Trust,
-    problems: &mut Problems,
+    errors: &mut ErrorCollector,
 ) -> Vec<Host> {
     let mut hosts = Vec::new();
-    let mut first_places = HashMap::new();
+    let mut name_spans = HashMap::new();
     for table in tables {
-        let Some(mut section) = Section::open_value(&host::RULES, table, problems) else { continue };
-        let Some(read) = host::read(&mut section, defaults, trust) else { continue };
+        let Some(mut section) = SectionReader::open_value(&host::SCHEMA, table, errors) else { continue };
+        let Some(table_hosts) = host::read(&mut section, defaults, trust) else { continue };
         let span = host::name_span(&section);
-        for host in read {
-            if let Some(first) = first_places.insert(host.name.clone(), span.clone()) {
-                problems.add_related(Problem {
+        for host in table_hosts {
+            if let Some(first_span) = name_spans.insert(host.name.clone(), span.clone()) {
+                errors.push(SpannedError {
                     span: span.clone(),
                     message: format!("duplicate host name '{}'", shorten(&host.name)),
-                    label: "give each host a unique name: name = \"…\"".to_owned(),
-                    related: Some((first, "first defined")),
+                    hint: "give each host a unique name: name = \"…\"".to_owned(),
+                    related: Some((first_span, "first defined")),
                 });
             }
             hosts.push(host);

@@ -1,4 +1,4 @@
-//! A target for fuzzing: cluster files that are almost right.
+//! Fuzzes the cluster file parser with nearly valid input.
 
 use std::path::Path;
 
@@ -6,14 +6,15 @@ use titan_fuzz::{check, draw, mutate, with_memory_limit};
 
 use super::{Cluster, Trust};
 
-/// The example file that users copy; it shows every key.
+/// The example cluster file, which contains every key.
 const EXAMPLE: &str = include_str!("../../../../cluster.toml.example");
-/// Memory that reading may take in addition to [`GROWTH`], in bytes.
-const BOUND_BYTES: usize = 4 << 20;
-/// Most bytes of memory for each byte of a file: each can be a value, and have a problem.
-const GROWTH: usize = 2_048;
+/// Memory that the parser may allocate regardless of the input size.
+const BASE_MEMORY_BYTES: usize = 4 << 20;
+/// Additional bytes that the parser may allocate per input byte. In the worst case, every byte is a value that causes
+/// an error.
+const MEMORY_PER_INPUT_BYTE: usize = 2_048;
 
-const PIECES: [&str; 34] = [
+const FRAGMENTS: [&str; 34] = [
     "\n[[host]]\n",
     "[host]\n",
     "[defaults]\n",
@@ -50,8 +51,8 @@ const PIECES: [&str; 34] = [
     "-1",
 ];
 
-/// Returns the headers and keys of the example, which has them in comments between its explanations.
-fn example() -> String {
+/// Extracts the commented-out table headers and keys from the example file, dropping the prose between them.
+fn example_settings() -> String {
     let is_setting = |line: &&str| {
         let key = line.split_once(" = ").map(|(key, _)| key);
         (line.starts_with('[') && line.ends_with(']')) || key.is_some_and(|key| !key.contains(' '))
@@ -61,16 +62,16 @@ fn example() -> String {
 
 #[test]
 fn cluster_files() {
-    let example = example();
+    let example = example_settings();
     assert!(Cluster::parse(&example, Path::new("cluster.toml"), Trust::Named).is_ok(), "{example}");
     check!(|| {
-        let mut text = if draw::one_in(4) { example.clone() } else { draw::text(&PIECES, 30) };
-        mutate::text(&mut text, &PIECES);
+        let mut text = if draw::one_in(4) { example.clone() } else { draw::text(&FRAGMENTS, 30) };
+        mutate::text(&mut text, &FRAGMENTS);
         if draw::one_in(200) {
             text.push_str(&draw::pick(&["[", "{a=", "a."]).repeat(draw::below(100_000)));
         }
         let trust = draw::pick(&[Trust::Found, Trust::Named]);
-        with_memory_limit(BOUND_BYTES + GROWTH * text.len(), || {
+        with_memory_limit(BASE_MEMORY_BYTES + MEMORY_PER_INPUT_BYTE * text.len(), || {
             match Cluster::parse(&text, Path::new("cluster.toml"), trust) {
                 Ok(cluster) => assert_eq!(cluster.scheduler.check().map_err(|error| error.to_string()), Ok(())),
                 Err(error) => assert!(!error.to_string().replace('\n', "").chars().any(char::is_control)),

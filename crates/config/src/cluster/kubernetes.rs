@@ -1,4 +1,5 @@
-//! Kubernetes pools: the value of `--kubernetes`, and the host key `kubernetes`. Each host of a pool is one pod.
+//! Kubernetes pools, as configured by `--kubernetes` or by the `kubernetes` key of a host. Each host of a pool is one
+//! pod.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -15,7 +16,7 @@ use crate::as_text;
 pub const NAME: &str = "kubernetes";
 const MAX_CPUS: f64 = 10_000.0;
 
-/// The settings of a pool's pods. What is unset comes from the template or from the user's kubeconfig.
+/// The settings of a pool's pods. Unset fields fall back to the template or to the user's kubeconfig.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pod {
     pub pool: String,
@@ -55,23 +56,24 @@ impl Pod {
         parse_pod(text).map_err(|error| error.to_string())
     }
 
-    /// Like [`Pod::parse`], but accepts settings that are enough to find pods and not to create one.
+    /// Like [`Pod::parse`], but does not require an image or a template. The result can be used to find existing pods,
+    /// but not to create one.
     pub fn parse_partial(text: &str) -> Result<Self, String> {
         parse_partial_pod(text).map_err(|error| error.to_string())
     }
 
-    /// Returns the hosts of the pool, with `like` as the template.
-    pub fn hosts(&self, like: &Host) -> Vec<Host> {
-        let mut host = like.clone();
-        host.set_pod(&Self { pool: like.name.clone(), ..self.clone() });
+    /// Returns one host per pod, each with the settings of `base_host`.
+    pub fn hosts(&self, base_host: &Host) -> Vec<Host> {
+        let mut host = base_host.clone();
+        host.set_pod(&Self { pool: base_host.name.clone(), ..self.clone() });
         if let Some(gpus) = self.gpus.filter(|gpus| *gpus > 0) {
             host.resources.entry(GPU_RESOURCE.to_owned()).or_insert(gpus);
         }
-        host.numbered(self.pods)
+        host.numbered_copies(self.pods)
     }
 }
 
-/// Parses a number of CPUs as Kubernetes writes it: `4`, `0.5` or `500m`.
+/// Parses a Kubernetes CPU quantity, such as `4`, `0.5` or `500m`, into thousandths of a CPU.
 pub fn millicpus(text: &str) -> Option<u32> {
     let (number, unit) = text.strip_suffix('m').map_or((text, 1.0), |number| (number, 0.001));
     let cpus = number.parse::<f64>().ok()? * unit;
@@ -92,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn the_option_and_the_table_give_the_same_pods() {
+    fn string_and_table_forms_are_equivalent() {
         let pod = Pod::parse("lab/tools:1.2, namespace=ml,cpus=1500m,memory=4Gi,gpus=1,pods=2").unwrap();
         assert_eq!((pod.millicpus, pod.memory_bytes), (Some(1_500), Some(4 << 30)));
         let table = "{ image = 'lab/tools:1.2', namespace = 'ml', cpus = 1.5, memory = '4GiB', gpus = 1, pods = 2 }";
@@ -103,8 +105,8 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_is_refused_with_its_remedy() {
-        for (text, problem) in [
+    fn invalid_settings_are_rejected_with_hints() {
+        for (text, expected) in [
             ("", "expected a name"),
             ("pods=2", "need an 'image' or a 'template'"),
             ("box pods=2", "unknown setting"),
@@ -116,7 +118,7 @@ mod tests {
             ("box,namespace=--all", "expected a name"),
         ] {
             let error = Pod::parse(text).unwrap_err();
-            assert!(error.contains(problem), "{text}: {error}");
+            assert!(error.contains(expected), "{text}: {error}");
         }
         assert!(cluster("[[host]]\nkubernetes = { imag = 'a' }", Trust::Named).unwrap_err().contains("'image'"));
         assert!(cluster("[[host]]\nkubernetes = 'a'", Trust::Found).unwrap_err().contains("auto-discovered"));
@@ -124,7 +126,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_text_gets_an_answer(text in "((cpus|memory|pods|image)?=?[0-9.a-zGM-]{0,9},?){0,4}|.*") {
+        fn arbitrary_text_does_not_panic(text in "((cpus|memory|pods|image)?=?[0-9.a-zGM-]{0,9},?){0,4}|.*") {
             let _ = Pod::parse(&text);
         }
     }

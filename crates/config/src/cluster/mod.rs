@@ -6,7 +6,9 @@
 mod advertise;
 pub mod destination;
 #[cfg(test)]
-mod example;
+mod error_tests;
+#[cfg(test)]
+mod example_tests;
 mod file;
 #[cfg(test)]
 mod fuzz;
@@ -18,8 +20,6 @@ pub mod labels;
 mod paths;
 pub(crate) mod pod_settings;
 mod pool;
-#[cfg(test)]
-mod refusals;
 pub(crate) mod scheduler;
 pub mod slots;
 pub mod slurm;
@@ -43,9 +43,9 @@ pub use scheduler::{Ports, Scheduler, parse_policy, parse_speculate};
 pub use ssh::{Control, SshOptions};
 pub use state::StateOptions;
 
-use crate::paths::folder_of;
+use crate::paths::parent_dir;
 use crate::toml_file::anchor::Anchor;
-use crate::toml_file::{Problems, Section, read_text};
+use crate::toml_file::{ErrorCollector, SectionReader, read_text};
 use crate::{Error, as_text};
 use destination::Destination;
 use slots::Slots;
@@ -53,8 +53,8 @@ use slots::Slots;
 /// Default host name of the local machine.
 pub const LOCAL_NAME: &str = "localhost";
 
-/// Number of cores that another host is assumed to have, as long as its agent hasn't told it.
-const GUESSED_CORES: u32 = 8;
+/// Number of cores assumed for a remote host until its agent reports the actual count.
+const ASSUMED_REMOTE_CORES: u32 = 8;
 
 /// A validated cluster configuration with all defaults applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,11 +81,11 @@ impl Cluster {
     /// # Errors
     /// Returns an error if a destination is invalid.
     pub fn from_hosts<H: AsRef<str>>(hosts: impl IntoIterator<Item = H>) -> Result<Self, Error> {
-        let host = |name: H| {
+        let parse_host = |name: H| {
             let destination = Destination::parse(name.as_ref()).map_err(Error::usage)?;
             Ok(Host::new(destination.to_string(), Reach::from(destination)))
         };
-        Ok(Self { hosts: hosts.into_iter().map(host).collect::<Result<_, Error>>()?, ..Self::default() })
+        Ok(Self { hosts: hosts.into_iter().map(parse_host).collect::<Result<_, Error>>()?, ..Self::default() })
     }
 
     /// Loads a cluster file, such as one created by `titan init`.
@@ -98,7 +98,7 @@ impl Cluster {
             .map_err(Error::usage)?;
         let mut cluster = Self::parse(&text, path, Trust::Named).map_err(Error::usage)?;
         let home = dirs::home_dir();
-        cluster.anchor_paths(Anchor { folder: folder_of(&std::path::absolute(path)?), home: home.as_deref() });
+        cluster.anchor_paths(Anchor { base_dir: parent_dir(&std::path::absolute(path)?), home: home.as_deref() });
         Ok(cluster)
     }
 
@@ -144,9 +144,9 @@ impl Cluster {
             Reach::Local | Reach::Command(_) | Reach::Slurm(_) | Reach::Deputy(_) => None,
         });
         for (destination, port) in destinations {
-            let folded = destination.trim_end_matches('.').to_lowercase();
-            // A destination may have two names.
-            match seen.insert((folded, port), destination) {
+            let normalized = destination.trim_end_matches('.').to_lowercase();
+            // An identical spelling is not reported: one destination may be listed under two host names on purpose.
+            match seen.insert((normalized, port), destination) {
                 Some(first) if first != destination => return Some([first, destination]),
                 _ => {}
             }
@@ -161,8 +161,8 @@ impl Cluster {
 
     /// Returns the local machine's memory divided by the number of local agents, in bytes.
     pub fn local_share_bytes(&self) -> u64 {
-        let agents = self.hosts.iter().filter(|host| host.reach == Reach::Local).count() as u64;
-        titan_platform::machine::memory_bytes() / agents.max(1)
+        let agent_count = self.hosts.iter().filter(|host| host.reach == Reach::Local).count() as u64;
+        titan_platform::machine::memory_bytes() / agent_count.max(1)
     }
 }
 
@@ -214,7 +214,7 @@ impl Host {
     pub fn guessed_slots(&self) -> u32 {
         let cores = match &self.reach {
             Reach::Local => titan_platform::machine::cores(),
-            _ => self.allocated_cores().unwrap_or(if self.pod().is_some() { 1 } else { GUESSED_CORES }),
+            _ => self.allocated_cores().unwrap_or(if self.pod().is_some() { 1 } else { ASSUMED_REMOTE_CORES }),
         };
         self.slots.resolve(cores)
     }
@@ -260,19 +260,19 @@ pub enum Trust {
 }
 
 impl Trust {
-    /// Refuses those of these keys that the table has, since only a named file may hold them.
-    fn refuse_keys<'k>(section: &mut Section<'_, '_>, keys: impl Iterator<Item = &'k str>) {
+    /// Records an error for each of `keys` that is present. These keys are allowed only in a trusted file.
+    fn reject_untrusted_keys<'k>(section: &mut SectionReader<'_, '_>, keys: impl Iterator<Item = &'k str>) {
         for key in keys {
-            if section.has(key) {
+            if section.has_key(key) {
                 let span = section.key_span(key);
-                Self::refuse(section.problems(), span, &format!("'{key}'"));
+                Self::reject_untrusted(section.errors(), span, &format!("'{key}'"));
             }
         }
     }
 
-    fn refuse(problems: &mut Problems, span: Range<usize>, what: &str) {
+    fn reject_untrusted(errors: &mut ErrorCollector, span: Range<usize>, subject: &str) {
         let message =
-            format!("{what} is not allowed in a cluster file that was auto-discovered in the current directory");
-        problems.add(span, message, "to trust this file, pass it explicitly: --cluster ./cluster.toml");
+            format!("{subject} is not allowed in a cluster file that was auto-discovered in the current directory");
+        errors.add(span, message, "to trust this file, pass it explicitly: --cluster ./cluster.toml");
     }
 }

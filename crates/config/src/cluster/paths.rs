@@ -1,4 +1,6 @@
-//! Resolves paths of a cluster file that are on this machine: relative ones against the file's folder, `~/` against the home.
+//! Resolves and checks the local paths in a cluster file.
+//!
+//! Relative paths are resolved against the file's directory, and `~/` against the home directory.
 
 use std::ops::Range;
 
@@ -8,7 +10,7 @@ use super::kubernetes::Pod;
 use super::{Cluster, Reach};
 use crate::text::printable;
 use crate::toml_file::anchor::Anchor;
-use crate::toml_file::{ConfigError, Problems, parse_document};
+use crate::toml_file::{ConfigError, ErrorCollector, parse_document};
 
 impl Cluster {
     /// Resolves local paths against `anchor`. Task working directories are left unchanged, except that `~/` is
@@ -17,16 +19,16 @@ impl Cluster {
         let ssh = &mut self.ssh;
         let ssh_paths = [&mut ssh.keyfile, &mut ssh.control_directory, &mut ssh.config_file];
         for path in self.hosts.iter_mut().map(|host| &mut host.agent).chain(ssh_paths).flatten() {
-            *path = anchor.path(path);
+            *path = anchor.resolve(path);
         }
         for host in &mut self.hosts {
             if let Some(pod) = host.pod() {
-                host.set_pod(&Pod { template: pod.template.as_ref().map(|path| anchor.path(path)), ..pod });
+                host.set_pod(&Pod { template: pod.template.as_ref().map(|path| anchor.resolve(path)), ..pod });
             }
         }
         for host in self.hosts.iter_mut().filter(|host| host.reach == Reach::Local) {
-            if let Some(full) = host.workdir.as_deref().and_then(|workdir| anchor.below_home(workdir)) {
-                host.workdir = Some(full);
+            if let Some(expanded_path) = host.workdir.as_deref().and_then(|workdir| anchor.expand_tilde(workdir)) {
+                host.workdir = Some(expanded_path);
             }
         }
     }
@@ -35,33 +37,33 @@ impl Cluster {
     ///
     /// # Errors
     /// Reports each missing directory with its location in the file.
-    pub fn check_folders(&self, text: &str, file: &str) -> Result<(), ConfigError> {
-        let mut missing = Vec::new();
-        for (number, host) in self.hosts.iter().enumerate() {
+    pub fn check_folders(&self, text: &str, file_name: &str) -> Result<(), ConfigError> {
+        let mut missing_dirs = Vec::new();
+        for (index, host) in self.hosts.iter().enumerate() {
             match &host.workdir {
                 _ if host.reach != Reach::Local => return Ok(()),
-                Some(workdir) if !workdir.is_dir() => missing.push((number, workdir)),
+                Some(workdir) if !workdir.is_dir() => missing_dirs.push((index, workdir)),
                 _ => {}
             }
         }
-        if missing.is_empty() {
+        if missing_dirs.is_empty() {
             return Ok(());
         }
-        let document = parse_document(text, file)?;
-        let mut problems = Problems::default();
-        for (number, workdir) in missing {
-            let place = workdir_place(document.get_ref(), number).unwrap_or_default();
-            let folder = printable(&workdir.to_string_lossy());
-            problems.add(place, format!("working directory {folder} does not exist"), "create the directory first");
+        let document = parse_document(text, file_name)?;
+        let mut errors = ErrorCollector::default();
+        for (index, workdir) in missing_dirs {
+            let span = workdir_span(document.get_ref(), index).unwrap_or_default();
+            let dir = printable(&workdir.to_string_lossy());
+            errors.add(span, format!("working directory {dir} does not exist"), "create the directory first");
         }
-        problems.unless_any(file, text, ())
+        errors.into_result(file_name, text, ())
     }
 }
 
-/// Finds the place where a host's folder was written: with the host, or with the defaults.
-fn workdir_place(document: &DeTable<'_>, host: usize) -> Option<Range<usize>> {
-    let host = document.get("host")?.get_ref().as_array()?.get(host)?;
+/// Returns the span of the `workdir` value that applies to a host, which is in its own table or in `[defaults]`.
+fn workdir_span(document: &DeTable<'_>, host_index: usize) -> Option<Range<usize>> {
+    let host = document.get("host")?.get_ref().as_array()?.get(host_index)?;
     let tables = [Some(host), document.get("defaults")].into_iter().flatten();
-    let mut places = tables.filter_map(|table| Some(table.get_ref().as_table()?.get("workdir")?.span()));
-    places.next()
+    let mut spans = tables.filter_map(|table| Some(table.get_ref().as_table()?.get("workdir")?.span()));
+    spans.next()
 }

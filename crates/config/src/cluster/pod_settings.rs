@@ -5,18 +5,18 @@ use std::path::PathBuf;
 use super::kubernetes::{Pod, millicpus};
 use super::slurm::MOST_NODES;
 use crate::ValueError;
-use crate::suggest::nearest;
+use crate::suggest::closest_match;
 use crate::text::shorten;
-use crate::toml_file::{Rules, Section, written};
-use crate::units::{UnitError, UnitProblem, parse_memory};
+use crate::toml_file::{SectionReader, SectionSchema, scalar_text};
+use crate::units::{UnitError, UnitErrorKind, parse_memory};
 
 const MAX_GPUS: u32 = 1_000;
 
-pub(super) const RULES: Rules = Rules {
+pub(super) const SCHEMA: SectionSchema = SectionSchema {
     name: "'kubernetes'",
     keys: &["image", "namespace", "context", "cpus", "memory", "gpus", "pods", "template"],
     aliases: &[],
-    instead_of: &[
+    suggestions: &[
         ("cpu", "cpus"),
         ("cores", "cpus"),
         ("gpu", "gpus"),
@@ -26,23 +26,23 @@ pub(super) const RULES: Rules = Rules {
     ],
 };
 
-pub type PodError = ValueError<PodProblem>;
+pub type PodError = ValueError<PodErrorKind>;
 
 #[derive(Debug, thiserror::Error)]
-pub enum PodProblem {
+pub enum PodErrorKind {
     #[error("'{item}' is not a setting")]
     NotASetting { item: String },
-    /// The hint says what is wrong with the setting.
+    /// A setting has an invalid key or value. The details are in the error's hint.
     #[error("{setting}")]
     Invalid { setting: String },
     #[error("{setting}: {source}")]
-    Memory { setting: String, source: UnitProblem },
+    Memory { setting: String, source: UnitErrorKind },
     #[error("Kubernetes pods need an 'image' or a 'template'")]
     NoImage,
 }
 
 #[derive(Debug, thiserror::Error)]
-enum SettingError {
+enum PodSettingError {
     #[error("expected {0}")]
     Expected(&'static str),
     #[error("expected an integer from {min} to {max}")]
@@ -53,85 +53,91 @@ enum SettingError {
     Memory(#[from] UnitError),
     #[error("unknown setting; did you mean '{0}'?")]
     Misspelled(&'static str),
-    #[error("unknown setting; the settings are {}", RULES.keys.join(", "))]
+    #[error("unknown setting; the settings are {}", SCHEMA.keys.join(", "))]
     Unknown,
 }
 
 /// Parses `[IMAGE,]KEY=VALUE,…`.
 pub fn parse_pod(text: &str) -> Result<Pod, PodError> {
-    Ok(complete(parse_partial_pod(text)?)?)
+    Ok(require_image_or_template(parse_partial_pod(text)?)?)
 }
 
-/// Like [`parse_pod`], but accepts settings that are enough to find pods and not to create one.
+/// Like [`parse_pod`], but does not require an image or a template. The result can be used to find existing pods, but
+/// not to create one.
 pub fn parse_partial_pod(text: &str) -> Result<Pod, PodError> {
     let mut pod = Pod::new();
     for (index, item) in text.split(',').map(str::trim).enumerate() {
         let (key, value) = match item.split_once('=') {
             Some(pair) => pair,
             None if index == 0 => ("image", item),
-            None => return Err(PodError::new(PodProblem::NotASetting { item: shorten(item) }, "expected KEY=VALUE")),
+            None => return Err(PodError::new(PodErrorKind::NotASetting { item: shorten(item) }, "expected KEY=VALUE")),
         };
-        set(&mut pod, key, value).map_err(|error| {
+        apply_setting(&mut pod, key, value).map_err(|error| {
             let setting = format!("{}={}", shorten(key), shorten(value));
             match error {
-                SettingError::Memory(it) => PodError::new(PodProblem::Memory { setting, source: it.problem }, it.hint),
-                error => PodError::new(PodProblem::Invalid { setting }, error.to_string()),
+                PodSettingError::Memory(unit_error) => {
+                    PodError::new(PodErrorKind::Memory { setting, source: unit_error.problem }, unit_error.hint)
+                }
+                error => PodError::new(PodErrorKind::Invalid { setting }, error.to_string()),
             }
         })?;
     }
     Ok(pod)
 }
 
-/// Reads the host key `kubernetes`: a table, or a string as for [`parse_pod`].
-pub(super) fn read(host: &mut Section<'_, '_>) -> Option<Pod> {
-    let value = host.value("kubernetes")?;
+/// Reads the `kubernetes` key of a host, which is a table or a string in the format of [`parse_pod`].
+pub(super) fn read(host_section: &mut SectionReader<'_, '_>) -> Option<Pod> {
+    let value = host_section.value("kubernetes")?;
     if value.get_ref().is_str() {
-        return host.parsed("kubernetes", parse_pod);
+        return host_section.parse_with("kubernetes", parse_pod);
     }
-    let mut section = Section::open_value(&RULES, value, host.problems())?;
+    let mut section = SectionReader::open_value(&SCHEMA, value, host_section.errors())?;
     let mut pod = Pod::new();
     let mut is_valid = true;
-    for key in RULES.keys {
+    for key in SCHEMA.keys {
         let Some(value) = section.value(key) else { continue };
-        let text = written(value.get_ref()).ok_or(SettingError::Expected("a string or a number"));
-        if let Err(error) = text.and_then(|text| set(&mut pod, key, &text)) {
-            section.refuse(key, format!("invalid value for {key}"), error.to_string());
+        let text = scalar_text(value.get_ref()).ok_or(PodSettingError::Expected("a string or a number"));
+        if let Err(error) = text.and_then(|text| apply_setting(&mut pod, key, &text)) {
+            section.reject_value(key, format!("invalid value for {key}"), error.to_string());
             is_valid = false;
         }
     }
-    complete(is_valid.then_some(pod)?).map_err(|problem| host.refuse("kubernetes", problem.to_string(), "")).ok()
+    require_image_or_template(is_valid.then_some(pod)?)
+        .map_err(|kind| host_section.reject_value("kubernetes", kind.to_string(), ""))
+        .ok()
 }
 
-fn set(pod: &mut Pod, key: &str, value: &str) -> Result<(), SettingError> {
-    let count = |min: u32, max: u32| {
-        value.parse().ok().filter(|count| (min..=max).contains(count)).ok_or(SettingError::Count { min, max })
+fn apply_setting(pod: &mut Pod, key: &str, value: &str) -> Result<(), PodSettingError> {
+    let parse_count = |min: u32, max: u32| {
+        value.parse().ok().filter(|count| (min..=max).contains(count)).ok_or(PodSettingError::Count { min, max })
     };
-    let name = || match value.is_empty() || value.starts_with('-') || value.contains(char::is_control) {
-        true => Err(SettingError::Expected("a name")),
+    let parse_name = || match value.is_empty() || value.starts_with('-') || value.contains(char::is_control) {
+        true => Err(PodSettingError::Expected("a name")),
         false => Ok(Some(value.to_owned())),
     };
-    let cpus = || millicpus(value).ok_or(SettingError::Expected("a number of CPUs, such as 4 or 500m"));
+    let parse_cpus = || millicpus(value).ok_or(PodSettingError::Expected("a number of CPUs, such as 4 or 500m"));
     match key {
-        "image" if value.contains(char::is_whitespace) => return Err(SettingError::SpaceInImage),
-        "image" => pod.image = name()?,
-        "namespace" => pod.namespace = name()?,
-        "context" => pod.context = name()?,
-        "template" => pod.template = name()?.map(PathBuf::from),
-        "cpus" => pod.millicpus = Some(cpus()?),
-        // `4Gi` is how Kubernetes writes `4GiB`.
+        "image" if value.contains(char::is_whitespace) => return Err(PodSettingError::SpaceInImage),
+        "image" => pod.image = parse_name()?,
+        "namespace" => pod.namespace = parse_name()?,
+        "context" => pod.context = parse_name()?,
+        "template" => pod.template = parse_name()?.map(PathBuf::from),
+        "cpus" => pod.millicpus = Some(parse_cpus()?),
+        // Kubernetes spells `4GiB` as `4Gi`.
         "memory" if value.ends_with('i') => pod.memory_bytes = Some(parse_memory(&format!("{value}B"))?),
         "memory" => pod.memory_bytes = Some(parse_memory(value)?),
-        "gpus" => pod.gpus = Some(count(0, MAX_GPUS)?),
-        "pods" => pod.pods = count(1, MOST_NODES)?,
+        "gpus" => pod.gpus = Some(parse_count(0, MAX_GPUS)?),
+        "pods" => pod.pods = parse_count(1, MOST_NODES)?,
         _ => {
-            let meant = RULES.instead_of.iter().find(|(other, _)| *other == key).map(|(_, meant)| *meant);
-            let meant = meant.or_else(|| nearest(key, RULES.keys.iter().copied()));
-            return Err(meant.map_or(SettingError::Unknown, SettingError::Misspelled));
+            let suggestion =
+                SCHEMA.suggestions.iter().find(|(wrong_key, _)| *wrong_key == key).map(|(_, suggestion)| *suggestion);
+            let suggestion = suggestion.or_else(|| closest_match(key, SCHEMA.keys.iter().copied()));
+            return Err(suggestion.map_or(PodSettingError::Unknown, PodSettingError::Misspelled));
         }
     }
     Ok(())
 }
 
-fn complete(pod: Pod) -> Result<Pod, PodProblem> {
-    if pod.image.is_some() || pod.template.is_some() { Ok(pod) } else { Err(PodProblem::NoImage) }
+fn require_image_or_template(pod: Pod) -> Result<Pod, PodErrorKind> {
+    if pod.image.is_some() || pod.template.is_some() { Ok(pod) } else { Err(PodErrorKind::NoImage) }
 }

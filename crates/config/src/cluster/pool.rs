@@ -1,7 +1,7 @@
 //! Pools: hosts that Slurm or Kubernetes allocates on demand.
 //!
-//! A pool's login node and pod settings are entries of [`Host::env`], because a new field or a new variant of [`Reach`]
-//! would break programs that build or match these types.
+//! A pool's login node and pod settings are stored in [`Host::env`] for backward compatibility. A new `Host` field or
+//! [`Reach`] variant would break programs that construct or match these types.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,8 +10,8 @@ use super::destination::Destination;
 use super::kubernetes::Pod;
 use super::{Host, Reach};
 
-const LOGIN_NODE: &str = "TITAN_POOL_LOGIN_NODE";
-const POD: &str = "TITAN_POOL_POD";
+const LOGIN_NODE_ENV_KEY: &str = "TITAN_POOL_LOGIN_NODE";
+const POD_ENV_KEY: &str = "TITAN_POOL_POD";
 
 /// The pool that a host belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub struct Pool {
 
 #[doc(hidden)]
 impl Host {
-    /// Returns `None` for a host that is not allocated on demand.
+    /// Returns the pool that this host belongs to, or `None` if it is not a Slurm node or a Kubernetes pod.
     pub fn pool(&self) -> Option<Pool> {
         match &self.reach {
             Reach::Slurm(node) => {
@@ -33,20 +33,20 @@ impl Host {
         }
     }
 
-    /// Returns the ssh host from which this Slurm node is allocated. It has the name of the pool.
+    /// Returns the ssh login node from which this Slurm node is allocated. The returned host is named after the pool.
     pub fn login_node(&self) -> Option<Self> {
         let Reach::Slurm(node) = &self.reach else { return None };
-        let reach = Destination::parse(self.env.get(LOGIN_NODE)?).ok()?.into();
+        let reach = Destination::parse(self.env.get(LOGIN_NODE_ENV_KEY)?).ok()?.into();
         Some(Self { name: node.pool.clone(), reach, env: self.task_env(), workdir: None, ..self.clone() })
     }
 
     /// Returns the settings of this host's Kubernetes pod.
     pub fn pod(&self) -> Option<Pod> {
         let Reach::Command(_) = &self.reach else { return None };
-        serde_json::from_str(self.env.get(POD)?).ok()
+        serde_json::from_str(self.env.get(POD_ENV_KEY)?).ok()
     }
 
-    /// Returns the number of cores that Titan requests from Slurm or Kubernetes, if it knows the request.
+    /// Returns the number of cores that Titan requests from Slurm or Kubernetes, or `None` if the number is unknown.
     pub fn allocated_cores(&self) -> Option<u32> {
         if let Reach::Slurm(node) = &self.reach {
             return node.cores;
@@ -60,24 +60,25 @@ impl Host {
         self.pod()?.memory_bytes.filter(|bytes| *bytes > 0)
     }
 
-    /// Returns the variables that tasks get.
+    /// Returns the environment variables for tasks, which exclude the entries that store pool settings.
     pub fn task_env(&self) -> BTreeMap<String, String> {
         let mut env = self.env.clone();
-        env.retain(|name, _| name != LOGIN_NODE && name != POD);
+        env.retain(|name, _| name != LOGIN_NODE_ENV_KEY && name != POD_ENV_KEY);
         env
     }
 
     pub(super) fn set_login_node(&mut self, destination: &Destination) {
-        self.env.insert(LOGIN_NODE.to_owned(), destination.to_string());
+        self.env.insert(LOGIN_NODE_ENV_KEY.to_owned(), destination.to_string());
     }
 
     pub(super) fn set_pod(&mut self, pod: &Pod) {
         self.reach = Reach::Command(vec!["kubectl".to_owned()]);
-        self.env.insert(POD.to_owned(), serde_json::to_string(pod).expect("a pod's settings are plain data"));
+        self.env
+            .insert(POD_ENV_KEY.to_owned(), serde_json::to_string(pod).expect("pod settings are always serializable"));
     }
 
     /// Returns `count` copies of this host. Their names are numbered if there are several.
-    pub(super) fn numbered(&self, count: u32) -> Vec<Self> {
+    pub(super) fn numbered_copies(&self, count: u32) -> Vec<Self> {
         match count {
             1 => vec![self.clone()],
             _ => (1..=count).map(|number| Self { name: format!("{}-{number}", self.name), ..self.clone() }).collect(),

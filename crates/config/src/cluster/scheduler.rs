@@ -1,17 +1,17 @@
-//! `[scheduler]`: settings for giving out work, and for how long a silent host is tolerated.
+//! The `[scheduler]` table: settings for task assignment and failure detection.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use titan_manager::policy::PolicyKind as Policy;
+use titan_manager::policy::PlacementPolicy as Policy;
 
 use crate::ValueError;
-use crate::suggest::nearest;
-use crate::toml_file::{Rules, Section};
+use crate::suggest::closest_match;
+use crate::toml_file::{SectionReader, SectionSchema};
 use crate::units::exact_duration;
 
 /// The keys of `[scheduler]`.
-pub(super) const RULES: Rules = Rules {
+pub(super) const SCHEMA: SectionSchema = SectionSchema {
     name: "[scheduler]",
     keys: &[
         "policy",
@@ -29,13 +29,13 @@ pub(super) const RULES: Rules = Rules {
         "ports",
     ],
     aliases: &[],
-    instead_of: &[("interval", "tick"), ("heartbeat_interval", "heartbeat"), ("timeout", "unhealthy_after")],
+    suggestions: &[("interval", "tick"), ("heartbeat_interval", "heartbeat"), ("timeout", "unhealthy_after")],
 };
 
-/// The shortest tick or heartbeat: below it the manager would do little else.
-const SHORTEST_PERIOD: Duration = Duration::from_millis(10);
-/// The most tries, losses or workers that a key can ask for.
-const MOST: u32 = 1_000_000;
+/// Minimum tick or heartbeat interval. With a shorter one, the manager would have little time for other work.
+const MIN_INTERVAL: Duration = Duration::from_millis(10);
+/// Upper limit for `retries`, `crash_limit` and `min_workers`.
+const MAX_COUNT: u32 = 1_000_000;
 
 /// Scheduling and failure detection settings: the `[scheduler]` table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,38 +95,39 @@ impl Scheduler {
     /// them.
     pub fn check(&self) -> Result<(), SchedulerError> {
         let Self { tick, heartbeat, unhealthy_after, lease, .. } = *self;
-        let refuse = |keys, problem, remedy| Err(SchedulerError { keys, problem, remedy });
-        let shown = exact_duration;
-        for (keys, period) in [(&["tick"], tick), (&["heartbeat"], heartbeat)] {
-            if period < SHORTEST_PERIOD {
+        let make_error = |keys, message, hint| Err(SchedulerError { keys, message, hint });
+        let format_duration = exact_duration;
+        for (keys, interval) in [(&["tick"], tick), (&["heartbeat"], heartbeat)] {
+            if interval < MIN_INTERVAL {
                 let [key] = keys;
-                let remedy = format!("use at least {}, such as {key} = \"1s\"", shown(SHORTEST_PERIOD));
-                return refuse(keys, format!("{key} = {} is too short", shown(period)), remedy);
+                let hint = format!("use at least {}, such as {key} = \"1s\"", format_duration(MIN_INTERVAL));
+                return make_error(keys, format!("{key} = {} is too short", format_duration(interval)), hint);
             }
         }
-        // A worker would be given up before its next heartbeat is due.
+        // Otherwise a worker would be marked UNHEALTHY before its next heartbeat is due.
         if unhealthy_after <= heartbeat {
-            let silence = shown(unhealthy_after);
-            let period = shown(heartbeat);
-            let problem = format!("unhealthy_after = {silence} must be longer than heartbeat = {period}");
-            let enough = shown(heartbeat.saturating_mul(3));
-            let remedy = format!(
-                "set unhealthy_after = \"{enough}\" (--unhealthy-after {enough}), or shorten the heartbeat interval"
+            let timeout = format_duration(unhealthy_after);
+            let interval = format_duration(heartbeat);
+            let message = format!("unhealthy_after = {timeout} must be longer than heartbeat = {interval}");
+            let suggestion = format_duration(heartbeat.saturating_mul(3));
+            let hint = format!(
+                "set unhealthy_after = \"{suggestion}\" (--unhealthy-after {suggestion}), or shorten the heartbeat \
+                 interval"
             );
-            return refuse(&["unhealthy_after", "heartbeat"], problem, remedy);
+            return make_error(&["unhealthy_after", "heartbeat"], message, hint);
         }
-        // An agent could end its tasks while its manager still counts on them.
-        let least = unhealthy_after.saturating_add(heartbeat);
-        if !lease.is_zero() && lease <= least {
-            let lease = shown(lease);
-            let sum = shown(least);
-            let problem = format!("lease = {lease} must be longer than unhealthy_after + heartbeat = {sum}");
-            let enough = shown(least.saturating_add(least / 2));
-            let remedy = format!(
-                "set lease = \"{enough}\" (--lease {enough}), or set lease = 0 to stop agents as soon as they \
+        // With a shorter lease, an agent could kill its tasks while the manager still considers it healthy.
+        let lease_threshold = unhealthy_after.saturating_add(heartbeat);
+        if !lease.is_zero() && lease <= lease_threshold {
+            let lease = format_duration(lease);
+            let sum = format_duration(lease_threshold);
+            let message = format!("lease = {lease} must be longer than unhealthy_after + heartbeat = {sum}");
+            let suggestion = format_duration(lease_threshold.saturating_add(lease_threshold / 2));
+            let hint = format!(
+                "set lease = \"{suggestion}\" (--lease {suggestion}), or set lease = 0 to stop agents as soon as they \
                  disconnect"
             );
-            return refuse(&["lease", "unhealthy_after", "heartbeat"], problem, remedy);
+            return make_error(&["lease", "unhealthy_after", "heartbeat"], message, hint);
         }
         Ok(())
     }
@@ -137,10 +138,10 @@ impl Scheduler {
 /// # Errors
 /// Returns an error for any other value.
 pub fn parse_speculate(text: &str) -> Result<bool, String> {
-    speculation_mode(text).map_err(|error| error.to_string())
+    parse_speculation_mode(text).map_err(|error| error.to_string())
 }
 
-fn speculation_mode(text: &str) -> Result<bool, ValueError> {
+fn parse_speculation_mode(text: &str) -> Result<bool, ValueError> {
     match text {
         "auto" => Ok(true),
         "off" => Ok(false),
@@ -150,56 +151,56 @@ fn speculation_mode(text: &str) -> Result<bool, ValueError> {
 
 /// Error returned when the intervals and timeouts of a [`Scheduler`] are inconsistent.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{problem}")]
+#[error("{message}")]
 pub struct SchedulerError {
-    /// The keys that are involved, the one to change first.
+    /// The conflicting keys, starting with the one that the user should change.
     keys: &'static [&'static str],
-    problem: String,
-    remedy: String,
+    message: String,
+    hint: String,
 }
 
 impl SchedulerError {
     /// Returns a suggested fix, as a cluster file key or a command-line option.
     pub fn remedy(&self) -> &str {
-        &self.remedy
+        &self.hint
     }
 }
 
 /// Parses the name of a scheduling policy. The error describes why the value is invalid.
 pub fn parse_policy(text: &str) -> Result<Policy, String> {
-    policy(text).map_err(|error| error.to_string())
+    parse_policy_name(text).map_err(|error| error.to_string())
 }
 
-fn policy(text: &str) -> Result<Policy, ValueError> {
+fn parse_policy_name(text: &str) -> Result<Policy, ValueError> {
     let names = Policy::ALL.map(Policy::name);
-    let hint = || match nearest(text, names) {
-        Some(near) => format!("did you mean '{near}'?"),
+    let hint = || match closest_match(text, names) {
+        Some(similar_name) => format!("did you mean '{similar_name}'?"),
         None => format!("expected one of {}", names.join(", ")),
     };
-    Policy::find(text).ok_or_else(|| ValueError::new("unknown policy", hint()))
+    Policy::from_name(text).ok_or_else(|| ValueError::new("unknown policy", hint()))
 }
 
-/// Reads `[scheduler]`. Keys that are missing or wrong get their default.
-pub(super) fn read(section: &mut Section<'_, '_>) -> Scheduler {
+/// Reads the `[scheduler]` table. Missing and invalid keys fall back to their defaults.
+pub(super) fn read(section: &mut SectionReader<'_, '_>) -> Scheduler {
     let default = Scheduler::default();
     let scheduler = Scheduler {
-        policy: section.parsed("policy", policy).unwrap_or(default.policy),
+        policy: section.parse_with("policy", parse_policy_name).unwrap_or(default.policy),
         tick: section.duration("tick").unwrap_or(default.tick),
         heartbeat: section.duration("heartbeat").unwrap_or(default.heartbeat),
         unhealthy_after: section.duration("unhealthy_after").unwrap_or(default.unhealthy_after),
         lease: section.duration("lease").unwrap_or(default.lease),
         wait_for_hosts: section.duration("wait_for_hosts"),
         quarantine: section.duration("quarantine").unwrap_or(default.quarantine),
-        retries: section.integer("retries", 0..=MOST),
+        retries: section.integer("retries", 0..=MAX_COUNT),
         retry_wait: section.duration("retry_wait"),
-        crash_limit: section.integer("crash_limit", 1..=MOST).unwrap_or(default.crash_limit),
-        min_workers: section.integer("min_workers", 1..=MOST).unwrap_or(default.min_workers),
-        speculates: section.parsed("speculate", speculation_mode).unwrap_or(default.speculates),
-        ports: section.parsed("ports", parse_ports),
+        crash_limit: section.integer("crash_limit", 1..=MAX_COUNT).unwrap_or(default.crash_limit),
+        min_workers: section.integer("min_workers", 1..=MAX_COUNT).unwrap_or(default.min_workers),
+        speculates: section.parse_with("speculate", parse_speculation_mode).unwrap_or(default.speculates),
+        ports: section.parse_with("ports", parse_ports),
     };
     if let Err(error) = scheduler.check() {
-        let key = error.keys.iter().find(|key| section.has(key)).unwrap_or(&error.keys[0]);
-        section.refuse(key, error.to_string(), error.remedy());
+        let key = error.keys.iter().find(|key| section.has_key(key)).unwrap_or(&error.keys[0]);
+        section.reject_value(key, error.to_string(), error.remedy());
     }
     scheduler
 }
@@ -217,8 +218,8 @@ pub struct Ports {
 /// Parses a port, or a range such as `7000-7010`.
 fn parse_ports(text: &str) -> Result<Ports, ValueError> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
-    let number = |text: &str| text.trim().parse::<u16>().ok().filter(|port| *port > 0);
-    match (number(first), number(last)) {
+    let parse_port = |text: &str| text.trim().parse::<u16>().ok().filter(|port| *port > 0);
+    match (parse_port(first), parse_port(last)) {
         (Some(first), Some(last)) if first <= last => Ok(Ports { first, last }),
         _ => Err("expected a port or port range, such as \"7000-7010\"".into()),
     }
@@ -228,35 +229,35 @@ fn parse_ports(text: &str) -> Result<Ports, ValueError> {
 mod tests {
     use super::*;
 
-    fn refusal(change: impl FnOnce(&mut Scheduler)) -> String {
+    fn check_error(modify: impl FnOnce(&mut Scheduler)) -> String {
         let mut scheduler = Scheduler::default();
-        change(&mut scheduler);
-        let error = scheduler.check().expect_err("refused");
+        modify(&mut scheduler);
+        let error = scheduler.check().unwrap_err();
         format!("{error}: {}", error.remedy())
     }
 
     #[test]
-    fn the_defaults_fit_together_also_without_a_lease() {
+    fn defaults_are_valid_with_and_without_lease() {
         assert_eq!(Scheduler::default().check(), Ok(()));
         assert_eq!(Scheduler { lease: Duration::ZERO, ..Scheduler::default() }.check(), Ok(()));
     }
 
     #[test]
-    fn a_period_that_leaves_no_time_for_work_is_refused_with_the_remedy() {
-        insta::assert_snapshot!(refusal(|s| s.heartbeat = Duration::ZERO), @r#"heartbeat = 0s is too short: use at least 10ms, such as heartbeat = "1s""#);
+    fn too_short_interval_is_rejected_with_hint() {
+        insta::assert_snapshot!(check_error(|s| s.heartbeat = Duration::ZERO), @r#"heartbeat = 0s is too short: use at least 10ms, such as heartbeat = "1s""#);
     }
 
     #[test]
-    fn the_longest_durations_do_not_overflow() {
-        assert!(!refusal(|s| s.unhealthy_after = Duration::MAX).is_empty());
-        assert!(!refusal(|s| s.heartbeat = Duration::MAX).is_empty());
+    fn maximum_durations_do_not_overflow() {
+        assert!(!check_error(|s| s.unhealthy_after = Duration::MAX).is_empty());
+        assert!(!check_error(|s| s.heartbeat = Duration::MAX).is_empty());
     }
 
     #[test]
-    fn a_policy_is_read_by_the_name_that_it_shows() {
+    fn policy_names_round_trip() {
         for policy in Policy::ALL {
             assert_eq!(parse_policy(policy.name()), Ok(policy));
         }
-        insta::assert_snapshot!(parse_policy("roundrobin").expect_err("refused"), @"unknown policy: did you mean 'round-robin'?");
+        insta::assert_snapshot!(parse_policy("roundrobin").unwrap_err(), @"unknown policy: did you mean 'round-robin'?");
     }
 }

@@ -27,8 +27,8 @@ impl Jobs {
         let slots = match self {
             Self::Count(count) => count,
             Self::Percent(percent) => (u64::from(cores) * u64::from(percent) / 100).min(u64::from(MOST_SLOTS)) as u32,
-            Self::More(more) => cores.saturating_add(more),
-            Self::Fewer(fewer) => cores.saturating_sub(fewer),
+            Self::More(delta) => cores.saturating_add(delta),
+            Self::Fewer(delta) => cores.saturating_sub(delta),
         };
         slots.clamp(1, MOST_SLOTS)
     }
@@ -36,21 +36,20 @@ impl Jobs {
 
 /// Parses a `-j` value. The error describes why the value is invalid.
 pub fn parse_jobs(text: &str) -> Result<Jobs, String> {
-    let kind: (&str, fn(u32) -> Jobs) = if let Some(percent) = text.strip_suffix('%') {
-        (percent, Jobs::Percent)
-    } else if let Some(more) = text.strip_prefix('+') {
-        (more, Jobs::More)
-    } else if let Some(fewer) = text.strip_prefix('-') {
-        (fewer, Jobs::Fewer)
+    let (digits, variant): (&str, fn(u32) -> Jobs) = if let Some(digits) = text.strip_suffix('%') {
+        (digits, Jobs::Percent)
+    } else if let Some(digits) = text.strip_prefix('+') {
+        (digits, Jobs::More)
+    } else if let Some(digits) = text.strip_prefix('-') {
+        (digits, Jobs::Fewer)
     } else {
         (text, Jobs::Count)
     };
-    let (digits, jobs_of) = kind;
-    // `str::parse` would take a second sign.
+    // `str::parse` alone would accept a second sign, as in `-+1`.
     if digits.is_empty() || !digits.bytes().all(|digit| digit.is_ascii_digit()) {
         return Err("expected N, N%, +N or -N (for example, 4 means four tasks and 50% means half of the cores)".into());
     }
-    match jobs_of(digits.parse().map_err(|_| "the number is too large")?) {
+    match variant(digits.parse().map_err(|_| "the number is too large")?) {
         Jobs::Count(0) | Jobs::Percent(0) => {
             Err("the number of concurrent tasks must be at least 1 (-j0 does not mean unlimited in Titan)".to_owned())
         }
@@ -64,8 +63,8 @@ impl fmt::Display for Jobs {
         match self {
             Self::Count(count) => write!(f, "{count}"),
             Self::Percent(percent) => write!(f, "{percent}%"),
-            Self::More(more) => write!(f, "+{more}"),
-            Self::Fewer(fewer) => write!(f, "-{fewer}"),
+            Self::More(delta) => write!(f, "+{delta}"),
+            Self::Fewer(delta) => write!(f, "-{delta}"),
         }
     }
 }
@@ -101,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_form_counts_from_the_cores() {
+    fn each_form_resolves_against_core_count() {
         for (text, slots) in
             [("3", 3), ("50%", 4), ("150%", 12), ("1%", 1), ("+2", 10), ("-2", 6), ("-99", 1), ("+0", 8)]
         {
@@ -110,9 +109,9 @@ mod tests {
     }
 
     #[test]
-    fn zero_is_refused_with_what_to_write() {
-        insta::assert_snapshot!(parse_jobs("0").expect_err("refused"), @"the number of concurrent tasks must be at least 1 (-j0 does not mean unlimited in Titan)");
-        insta::assert_snapshot!(parse_jobs("many").expect_err("refused"), @"expected N, N%, +N or -N (for example, 4 means four tasks and 50% means half of the cores)");
+    fn zero_and_malformed_values_are_rejected() {
+        insta::assert_snapshot!(parse_jobs("0").unwrap_err(), @"the number of concurrent tasks must be at least 1 (-j0 does not mean unlimited in Titan)");
+        insta::assert_snapshot!(parse_jobs("many").unwrap_err(), @"expected N, N%, +N or -N (for example, 4 means four tasks and 50% means half of the cores)");
         for text in ["", "0%", "%", "+", "-", "--1", "+-1", "1.5", "4 ", "99999999999", "65537", "-50%"] {
             assert!(parse_jobs(text).is_err(), "{text:?}");
         }
@@ -127,7 +126,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_text_gets_an_answer_within_bounds(text in "[-+]?[0-9]{1,12}%?|.*", cores: u32) {
+        fn parsed_values_are_in_range_and_round_trip(text in "[-+]?[0-9]{1,12}%?|.*", cores: u32) {
             if let Ok(jobs) = parse_jobs(&text) {
                 prop_assert!((1..=MOST_SLOTS).contains(&jobs.resolve(cores)));
                 prop_assert_eq!(parse_jobs(&jobs.to_string()), Ok(jobs));

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use titan_proto::command::GPU_RESOURCE;
 
-use super::srun_options::{gpu_request, listed_nodes, parse_srun_options};
+use super::srun_options::{listed_nodes, parse_gpu_request, parse_srun_options};
 use super::{Host, Reach};
 use crate::units::parse_duration;
 
@@ -45,56 +45,57 @@ pub struct Asked {
     pub resources: BTreeMap<String, u32>,
 }
 
-/// The script of a job or step that `srun` is attached to. Its first line of output shows that the node is allocated.
-const SHELL: &str = "echo titan-allocated $SLURM_JOB_ID $SLURM_CPUS_ON_NODE $SLURM_GPUS_ON_NODE; /bin/sh";
-/// Ends the job if `srun` was killed, which would leave it allocated but empty. Unlike `scancel`, this prints no error
-/// if `srun` is still there.
-const END_JOB: &str = "scontrol update JobId=$SLURM_JOB_ID TimeLimit=1 >/dev/null 2>&1";
+/// The script that `srun` runs on the node. Its first line of output signals that the node has been allocated.
+const SHELL_SCRIPT: &str = "echo titan-allocated $SLURM_JOB_ID $SLURM_CPUS_ON_NODE $SLURM_GPUS_ON_NODE; /bin/sh";
+/// Ends the Slurm job after the shell exits. If `srun` was killed, the node would otherwise stay allocated but idle.
+///
+/// This lowers the time limit instead of calling `scancel`, which would make a still-running `srun` print an error.
+const END_JOB_SCRIPT: &str = "scontrol update JobId=$SLURM_JOB_ID TimeLimit=1 >/dev/null 2>&1";
 
 impl SlurmNode {
-    /// Returns the `srun` command that starts a shell on the node, with `job` as the Slurm job name.
-    pub fn command(&self, job: &str) -> Vec<String> {
-        // Without -u it would pass on whole lines alone.
-        let mut words = ["srun", "-u", "-N1", "-n1"].map(str::to_owned).to_vec();
-        words.push(format!("--job-name={job}"));
-        // Otherwise the step would get only the CPUs of one task.
-        let whole = ["--whole", "--cpu-bind=none"].map(str::to_owned);
+    /// Returns the `srun` command that starts a shell on the node.
+    pub fn command(&self, job_name: &str) -> Vec<String> {
+        // `-u` disables line buffering, so `srun` forwards output immediately.
+        let mut args = ["srun", "-u", "-N1", "-n1"].map(str::to_owned).to_vec();
+        args.push(format!("--job-name={job_name}"));
+        // Without these options, the job step would get only the CPUs of one Slurm task.
+        let all_cpus_args = ["--whole", "--cpu-bind=none"].map(str::to_owned);
         let script = match &self.node {
             Some(node) => {
-                // Other steps of the job may have all of its memory.
-                words.extend(whole.into_iter().chain(["--overlap", "--mem=0", "-w", node].map(str::to_owned)));
-                SHELL.to_owned()
+                // Share the job's resources, because other steps may already have reserved all of its memory.
+                args.extend(all_cpus_args.into_iter().chain(["--overlap", "--mem=0", "-w", node].map(str::to_owned)));
+                SHELL_SCRIPT.to_owned()
             }
             None => {
-                words.extend(whole.into_iter().filter(|_| self.is_exclusive() && self.cores.is_none()));
-                words.extend(self.words.clone());
-                format!("{SHELL}; {END_JOB}")
+                args.extend(all_cpus_args.into_iter().filter(|_| self.is_exclusive() && self.cores.is_none()));
+                args.extend(self.words.clone());
+                format!("{SHELL_SCRIPT}; {END_JOB_SCRIPT}")
             }
         };
-        // The environment may have no PATH, as with `--export=NONE`.
-        words.extend(["/bin/sh".to_owned(), "-c".to_owned(), script]);
-        words
+        // Use an absolute path, because `PATH` may be unset, for example with `--export=NONE`.
+        args.extend(["/bin/sh".to_owned(), "-c".to_owned(), script]);
+        args
     }
 
-    /// Returns the `sbatch` command that submits the script on its stdin, with `job` as the Slurm job name.
+    /// Returns the `sbatch` command that submits a job script from its stdin.
     #[doc(hidden)]
-    pub fn batch_command(&self, job: &str) -> Vec<String> {
-        let own = ["sbatch", "--parsable", "-N1", "-n1", "--no-requeue", "--output=/dev/null"].map(str::to_owned);
-        own.into_iter().chain([format!("--job-name={job}")]).chain(self.words.clone()).collect()
+    pub fn batch_command(&self, job_name: &str) -> Vec<String> {
+        let base_args = ["sbatch", "--parsable", "-N1", "-n1", "--no-requeue", "--output=/dev/null"].map(str::to_owned);
+        base_args.into_iter().chain([format!("--job-name={job_name}")]).chain(self.words.clone()).collect()
     }
 
     /// Returns the value of `--clusters`.
     #[doc(hidden)]
     pub fn clusters(&self) -> Option<&str> {
-        self.option("--clusters=")
+        self.option_value("--clusters=")
     }
 
     pub(super) fn is_exclusive(&self) -> bool {
-        self.words.iter().any(|word| word == "--exclusive")
+        self.words.iter().any(|arg| arg == "--exclusive")
     }
 
-    pub(super) fn option(&self, prefix: &str) -> Option<&str> {
-        self.words.iter().rev().find_map(|word| word.strip_prefix(prefix))
+    pub(super) fn option_value(&self, prefix: &str) -> Option<&str> {
+        self.words.iter().rev().find_map(|arg| arg.strip_prefix(prefix))
     }
 }
 
@@ -104,34 +105,39 @@ impl Asked {
         parse_srun_options(text).map_err(|error| error.to_string())
     }
 
-    /// Returns the number of nodes that the options ask for.
+    /// Returns the number of nodes requested with `-N`, or else the length of `--nodelist`. Defaults to 1.
     #[doc(hidden)]
     pub fn max_nodes(&self) -> u32 {
         self.nodes.unwrap_or_else(|| listed_nodes(&self.node).map_or(1, |nodes| nodes.len().max(1) as u32))
     }
 
-    /// Returns the `nodes` hosts of a pool, with `like` as the template. Names are numbered if there are several.
-    pub fn hosts(&self, like: &Host, nodes: u32) -> Vec<Host> {
-        let listed = listed_nodes(&self.node).unwrap_or_default();
-        let mut hosts = like.numbered(nodes);
+    /// Returns the `node_count` hosts of a pool, each with the settings of `base_host`. Names are numbered if there are
+    /// several.
+    pub fn hosts(&self, base_host: &Host, node_count: u32) -> Vec<Host> {
+        let node_list = listed_nodes(&self.node).unwrap_or_default();
+        let mut hosts = base_host.numbered_copies(node_count);
         for (index, host) in hosts.iter_mut().enumerate() {
-            let mut node = SlurmNode { pool: like.name.clone(), ..self.node.clone() };
+            let mut node = SlurmNode { pool: base_host.name.clone(), ..self.node.clone() };
             let mut resources = self.resources.clone();
-            if !listed.is_empty() {
-                node.words.retain(|word| !word.starts_with("--nodelist="));
-                // As for Slurm, the nodes that -N adds to the list may be any.
-                let name = if self.nodes.is_some() { listed.get(index) } else { listed.get(index % listed.len()) };
+            if !node_list.is_empty() {
+                node.words.retain(|arg| !arg.starts_with("--nodelist="));
+                // As in Slurm, if `-N` exceeds the length of the list, the extra jobs may run on any node.
+                let name =
+                    if self.nodes.is_some() { node_list.get(index) } else { node_list.get(index % node_list.len()) };
                 node.words.extend(name.map(|name| format!("--nodelist={name}")));
             }
-            if let Some((kind, total)) = self.node.option("--gpus=").map(gpu_request) {
+            // `--gpus` is a total for all nodes. Divide it evenly, but give each node at least one GPU.
+            if let Some((type_prefix, total_gpus)) = self.node.option_value("--gpus=").map(parse_gpu_request) {
                 let index = index as u32;
-                let nodes = self.max_nodes();
-                let share = (total / nodes + u32::from(index % nodes < total % nodes)).max(total.min(1));
-                node.words.retain(|word| !word.starts_with("--gpus="));
-                node.words.push(format!("--gpus-per-node={kind}{share}"));
-                resources.insert(GPU_RESOURCE.to_owned(), share);
+                let requested_nodes = self.max_nodes();
+                let node_gpus = (total_gpus / requested_nodes
+                    + u32::from(index % requested_nodes < total_gpus % requested_nodes))
+                .max(total_gpus.min(1));
+                node.words.retain(|arg| !arg.starts_with("--gpus="));
+                node.words.push(format!("--gpus-per-node={type_prefix}{node_gpus}"));
+                resources.insert(GPU_RESOURCE.to_owned(), node_gpus);
             }
-            resources.extend(like.resources.clone());
+            resources.extend(base_host.resources.clone());
             host.reach = Reach::Slurm(node);
             host.resources = resources;
         }
@@ -139,7 +145,9 @@ impl Asked {
     }
 }
 
-/// Reads a time as Slurm does (`90`: minutes, `1:30:00`, `2-12`), or with a unit as titan does.
+/// Parses a time limit in Slurm's format (`90` for minutes, `1:30:00`, `2-12`) or with units (`1h30m`).
+///
+/// Returns `None` if the text is invalid or the time is zero.
 #[doc(hidden)]
 pub fn time(text: &str) -> Option<Duration> {
     if text.contains(|c: char| c.is_ascii_alphabetic()) {
@@ -169,49 +177,53 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_are_those_of_srun_and_the_nodes_are_jobs_of_their_own() {
-        let asked = Asked::parse("-p batch -N 4 -c8 -t 1h --gres=gpu:a100:2 --constraint 'a b'").unwrap();
-        let words = ["-p", "batch", "--cpus-per-task=8", "--time=60", "--gres=gpu:a100:2", "--constraint", "a b"];
-        assert_eq!(asked.node.words, words);
-        assert_eq!((asked.nodes, asked.node.cores, asked.resources["gpu"]), (Some(4), Some(8), 2));
-        assert_eq!(asked.node.time, Some((Duration::from_secs(3_600), "-t 1h".to_owned())));
-        let like = Host { labels: vec!["big".to_owned()], ..Host::new("night", Reach::Local) };
-        let hosts = asked.hosts(&like, 2);
+    fn srun_options_expand_to_one_host_per_node() {
+        let options = Asked::parse("-p batch -N 4 -c8 -t 1h --gres=gpu:a100:2 --constraint 'a b'").unwrap();
+        let expected_args =
+            ["-p", "batch", "--cpus-per-task=8", "--time=60", "--gres=gpu:a100:2", "--constraint", "a b"];
+        assert_eq!(options.node.words, expected_args);
+        assert_eq!((options.nodes, options.node.cores, options.resources["gpu"]), (Some(4), Some(8), 2));
+        assert_eq!(options.node.time, Some((Duration::from_secs(3_600), "-t 1h".to_owned())));
+        let base_host = Host { labels: vec!["big".to_owned()], ..Host::new("night", Reach::Local) };
+        let hosts = options.hosts(&base_host, 2);
         assert_eq!(hosts.iter().map(|host| host.name.as_str()).collect::<Vec<_>>(), ["night-1", "night-2"]);
-        assert!(hosts.iter().all(|host| host.labels == like.labels && host.resources["gpu"] == 2));
+        assert!(hosts.iter().all(|host| host.labels == base_host.labels && host.resources["gpu"] == 2));
     }
 
-    fn jobs(options: &str) -> Vec<String> {
-        let asked = Asked::parse(options).unwrap();
-        let words = |host: Host| match host.reach {
+    fn args_per_job(text: &str) -> Vec<String> {
+        let options = Asked::parse(text).unwrap();
+        let joined_args = |host: Host| match host.reach {
             Reach::Slurm(node) => node.words.join(" "),
             other => panic!("{other:?}"),
         };
-        asked.hosts(&Host::new("a", Reach::Local), asked.max_nodes()).into_iter().map(words).collect()
+        options.hosts(&Host::new("a", Reach::Local), options.max_nodes()).into_iter().map(joined_args).collect()
     }
 
     #[test]
-    fn a_request_for_several_nodes_is_divided_among_their_jobs() {
-        assert_eq!(jobs("-N 2 --gpus=4"), ["--gpus-per-node=2"; 2]);
-        assert_eq!(jobs("-N 2 -G a100:3"), ["--gpus-per-node=a100:2", "--gpus-per-node=a100:1"]);
-        assert_eq!(jobs("-N 2 --gpus=1"), ["--gpus-per-node=1"; 2]);
-        assert_eq!(jobs("-N 2 --gpus-per-node=4"), ["--gpus-per-node=4"; 2]);
-        assert_eq!(jobs("-w n[1-2] -N 2"), ["--nodelist=n1", "--nodelist=n2"]);
-        assert_eq!(jobs("--nodelist n[08-09],b"), ["--nodelist=n08", "--nodelist=n09", "--nodelist=b"]);
-        assert_eq!(jobs("-wn1 -N2"), ["--nodelist=n1", ""]);
-        assert_eq!(jobs("-w ./nodes"), ["--nodelist=./nodes"]);
-        assert_eq!(jobs("-N 1-2").len(), 2);
+    fn multi_node_request_is_split_across_jobs() {
+        assert_eq!(args_per_job("-N 2 --gpus=4"), ["--gpus-per-node=2"; 2]);
+        assert_eq!(args_per_job("-N 2 -G a100:3"), ["--gpus-per-node=a100:2", "--gpus-per-node=a100:1"]);
+        assert_eq!(args_per_job("-N 2 --gpus=1"), ["--gpus-per-node=1"; 2]);
+        assert_eq!(args_per_job("-N 2 --gpus-per-node=4"), ["--gpus-per-node=4"; 2]);
+        assert_eq!(args_per_job("-w n[1-2] -N 2"), ["--nodelist=n1", "--nodelist=n2"]);
+        assert_eq!(args_per_job("--nodelist n[08-09],b"), ["--nodelist=n08", "--nodelist=n09", "--nodelist=b"]);
+        assert_eq!(args_per_job("-wn1 -N2"), ["--nodelist=n1", ""]);
+        assert_eq!(args_per_job("-w ./nodes"), ["--nodelist=./nodes"]);
+        assert_eq!(args_per_job("-N 1-2").len(), 2);
     }
 
     #[test]
     fn every_spelling_of_no_time_limit_is_accepted() {
-        for options in ["-t 0", "-t 0:00:00", "-t UNLIMITED", "--time=infinite", "--time=-1"] {
-            assert_eq!((jobs(options), Asked::parse(options).unwrap().node.time), (vec!["--time=0".to_owned()], None));
+        for text in ["-t 0", "-t 0:00:00", "-t UNLIMITED", "--time=infinite", "--time=-1"] {
+            assert_eq!(
+                (args_per_job(text), Asked::parse(text).unwrap().node.time),
+                (vec!["--time=0".to_owned()], None)
+            );
         }
     }
 
     #[test]
-    fn a_host_with_ssh_and_slurm_is_a_pool_behind_a_login_node() {
+    fn ssh_with_slurm_defines_pool_behind_login_node() {
         let text = "[[host]]\nssh = 'ann@hpc:2222'\nslurm = '-c 2'\nnodes = 2";
         let cluster = crate::cluster::Cluster::parse(text, "c.toml".as_ref(), crate::cluster::Trust::Found).unwrap();
         assert_eq!(cluster.names().collect::<Vec<_>>(), ["hpc-1", "hpc-2"]);
@@ -220,8 +232,8 @@ mod tests {
     }
 
     #[test]
-    fn what_titan_says_itself_is_refused_with_the_reason() {
-        for (text, problem) in [
+    fn reserved_and_invalid_options_are_rejected() {
+        for (text, expected) in [
             ("-n 4", "-n is not allowed: Titan starts one agent per node"),
             ("--ntasks=4", "--ntasks is not allowed"),
             ("batch", "'batch' is not an option"),
@@ -231,20 +243,20 @@ mod tests {
             ("-t soon", "expected a time such as 1h"),
             ("-p 'a", "unclosed quote"),
         ] {
-            let said = Asked::parse(text).unwrap_err();
-            assert!(said.contains(problem), "{text}: {said}");
+            let error = Asked::parse(text).unwrap_err();
+            assert!(error.contains(expected), "{text}: {error}");
         }
     }
 
     #[test]
-    fn a_cluster_file_shows_the_whole_hint_about_a_node_list() {
-        let error = crate::cluster::tests::refusal("[[host]]\nslurm = '-w n[2-1]'");
+    fn node_list_error_includes_complete_hint() {
+        let error = crate::cluster::tests::parse_error("[[host]]\nslurm = '-w n[2-1]'");
         assert!(error.contains("-w n[2-1] has a descending range (hint: write 1-2)\n"), "{error}");
     }
 
     #[test]
-    fn times_are_read_as_slurm_writes_them() {
-        let minutes = |text| time(text).map(|time| time.as_secs() as f64 / 60.0);
+    fn parses_slurm_time_formats() {
+        let parse_minutes = |text| time(text).map(|time| time.as_secs() as f64 / 60.0);
         for (text, expected) in [
             ("90", 90.0),
             ("1:30", 1.5),
@@ -254,7 +266,7 @@ mod tests {
             ("1-00:00:30", 1_440.5),
             ("1h30m", 90.0),
         ] {
-            assert_eq!(minutes(text), Some(expected), "{text}");
+            assert_eq!(parse_minutes(text), Some(expected), "{text}");
         }
         for text in ["", "0", "UNLIMITED", "1:2:3:4", "-1", "99999999999999999999", "9999999999999999999"] {
             assert_eq!(time(text), None, "{text}");
@@ -263,8 +275,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_words_get_an_answer(text in "(-[a-zA-Z]{1,2}=?|--[a-z-]{0,9}|[0-9:'\"-]{0,9}| ){0,12}|.*") {
-            let _ = Asked::parse(&text).map(|asked| asked.hosts(&Host::new("a", Reach::Local), 2));
+        fn arbitrary_options_do_not_panic(text in "(-[a-zA-Z]{1,2}=?|--[a-z-]{0,9}|[0-9:'\"-]{0,9}| ){0,12}|.*") {
+            let _ = Asked::parse(&text).map(|options| options.hosts(&Host::new("a", Reach::Local), 2));
             let _ = time(&text);
         }
     }

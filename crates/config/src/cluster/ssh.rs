@@ -1,4 +1,4 @@
-//! `[ssh]`: settings of ssh, for those that the user's own ssh config doesn't say better.
+//! The `[ssh]` table: connection settings that supplement the user's ssh config.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -7,11 +7,11 @@ use serde::{Deserialize, Serialize};
 
 use super::Trust;
 use crate::cluster::destination::Destination;
-use crate::toml_file::{Rules, Section};
+use crate::toml_file::{SectionReader, SectionSchema};
 use crate::{ValueError, as_text};
 
 /// The keys of `[ssh]`.
-pub(super) const RULES: Rules = Rules {
+pub(super) const SCHEMA: SectionSchema = SectionSchema {
     name: "[ssh]",
     keys: &[
         "control",
@@ -28,7 +28,7 @@ pub(super) const RULES: Rules = Rules {
         "jump_hosts",
     ],
     aliases: &[],
-    instead_of: &[
+    suggestions: &[
         ("timeout", "connect_timeout"),
         ("identity", "keyfile"),
         ("identity_file", "keyfile"),
@@ -38,12 +38,12 @@ pub(super) const RULES: Rules = Rules {
     ],
 };
 
-/// Keys that any file may have, even one that was merely found.
-const FOUND_MAY: [&str; 4] = ["control", "connect_timeout", "start_timeout", "server_alive_interval"];
-/// Shortest timeout: ssh counts its own times in seconds, and zero would mean something else.
-const SHORTEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// Largest value of `max_logins`: no sshd lets in more at once without being told to.
-const MOST_LOGINS: u32 = 1_000;
+/// Keys that are allowed even in an auto-discovered cluster file.
+const ALWAYS_ALLOWED_KEYS: [&str; 4] = ["control", "connect_timeout", "start_timeout", "server_alive_interval"];
+/// Minimum for ssh timeouts. ssh counts whole seconds, and gives zero a special meaning.
+const MIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Upper limit for `max_logins`. No sshd accepts more concurrent logins by default.
+const MAX_CONCURRENT_LOGINS: u32 = 1_000;
 
 /// Settings for ssh: the `[ssh]` table. Fields that are `None` fall back to the user's ssh config.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -107,32 +107,35 @@ pub enum Control {
     User,
 }
 
-/// Reads `[ssh]`. Keys that are missing or wrong get their default.
-pub(super) fn read(section: &mut Section<'_, '_>, trust: Trust) -> SshOptions {
+/// Reads the `[ssh]` table. Missing and invalid keys fall back to their defaults.
+pub(super) fn read(section: &mut SectionReader<'_, '_>, trust: Trust) -> SshOptions {
     if trust == Trust::Found {
-        Trust::refuse_keys(section, RULES.keys.iter().copied().filter(|key| !FOUND_MAY.contains(key)));
+        Trust::reject_untrusted_keys(
+            section,
+            SCHEMA.keys.iter().copied().filter(|key| !ALWAYS_ALLOWED_KEYS.contains(key)),
+        );
     }
     let default = SshOptions::default();
     SshOptions {
-        control: section.parsed("control", parse_control).unwrap_or(default.control),
-        connect_timeout: timeout(section, "connect_timeout").unwrap_or(default.connect_timeout),
-        start_timeout: timeout(section, "start_timeout").unwrap_or(default.start_timeout),
-        server_alive_interval: timeout(section, "server_alive_interval"),
-        max_logins: section.integer("max_logins", 1..=MOST_LOGINS).unwrap_or(default.max_logins),
-        user: section.parsed("user", parse_user),
+        control: section.parse_with("control", parse_control).unwrap_or(default.control),
+        connect_timeout: read_timeout(section, "connect_timeout").unwrap_or(default.connect_timeout),
+        start_timeout: read_timeout(section, "start_timeout").unwrap_or(default.start_timeout),
+        server_alive_interval: read_timeout(section, "server_alive_interval"),
+        max_logins: section.integer("max_logins", 1..=MAX_CONCURRENT_LOGINS).unwrap_or(default.max_logins),
+        user: section.parse_with("user", parse_user),
         port: section.integer("port", 1..=u32::from(u16::MAX)).map(|port| port as u16),
         keyfile: section.path("keyfile"),
         config_file: section.path("config_file"),
         control_directory: section.path("control_directory"),
         compression: section.boolean("compression"),
-        jump_hosts: jump_hosts(section),
+        jump_hosts: read_jump_hosts(section),
     }
 }
 
-fn timeout(section: &mut Section<'_, '_>, key: &str) -> Option<Duration> {
+fn read_timeout(section: &mut SectionReader<'_, '_>, key: &str) -> Option<Duration> {
     let timeout = section.duration(key)?;
-    if timeout < SHORTEST_TIMEOUT {
-        section.refuse(key, format!("{key} is too short"), "the minimum is \"1s\"");
+    if timeout < MIN_TIMEOUT {
+        section.reject_value(key, format!("{key} is too short"), "the minimum is \"1s\"");
         return None;
     }
     Some(timeout)
@@ -153,21 +156,21 @@ fn parse_user(user: &str) -> Result<String, ValueError> {
     }
 }
 
-fn jump_hosts(section: &mut Section<'_, '_>) -> Vec<String> {
-    let mut jumps = Vec::new();
-    for jump in section.strings("jump_hosts").unwrap_or_default() {
-        // ssh takes the jump hosts as a list with commas, so a comma would make two of one.
-        match Destination::parse(jump.get_ref()) {
-            Ok(_) if jump.get_ref().contains(',') => {
-                section.problems().add(
-                    jump.span(),
+fn read_jump_hosts(section: &mut SectionReader<'_, '_>) -> Vec<String> {
+    let mut jump_hosts = Vec::new();
+    for jump_host in section.strings("jump_hosts").unwrap_or_default() {
+        // ssh takes the jump hosts as a comma-separated list, so a comma would split one host into two.
+        match Destination::parse(jump_host.get_ref()) {
+            Ok(_) if jump_host.get_ref().contains(',') => {
+                section.errors().add(
+                    jump_host.span(),
                     "a jump host cannot contain a comma",
                     "list each jump host as a separate string",
                 );
             }
-            Ok(_) => jumps.push(jump.into_inner()),
-            Err(error) => section.problems().add(jump.span(), error.to_string(), ""),
+            Ok(_) => jump_hosts.push(jump_host.into_inner()),
+            Err(error) => section.errors().add(jump_host.span(), error.to_string(), ""),
         }
     }
-    jumps
+    jump_hosts
 }

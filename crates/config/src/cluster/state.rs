@@ -1,17 +1,17 @@
-//! `[state]`: settings for keeping batches that have ended.
+//! The `[state]` table: retention settings for finished batches.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::toml_file::{Rules, Section};
+use crate::toml_file::{SectionReader, SectionSchema};
 
 /// The keys of `[state]`.
-pub(super) const RULES: Rules = Rules {
+pub(super) const SCHEMA: SectionSchema = SectionSchema {
     name: "[state]",
     keys: &["keep"],
     aliases: &[],
-    instead_of: &[("keep_for", "keep"), ("ttl", "keep"), ("days", "keep")],
+    suggestions: &[("keep_for", "keep"), ("ttl", "keep"), ("days", "keep")],
 };
 
 /// Retention settings for finished batches: the `[state]` table.
@@ -28,6 +28,6 @@ impl Default for StateOptions {
     }
 }
 
-pub(super) fn read(section: &mut Section<'_, '_>) -> StateOptions {
+pub(super) fn read(section: &mut SectionReader<'_, '_>) -> StateOptions {
     StateOptions { keep: section.duration("keep").unwrap_or(StateOptions::default().keep) }
 }

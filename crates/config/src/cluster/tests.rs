@@ -1,22 +1,22 @@
-//! Tests the meaning of cluster files, and the bounds on them.
+//! Tests for cluster file parsing and its size limits.
 
 use std::path::Path;
 use std::time::Duration;
 
 use super::{Cluster, Control, Reach, Trust};
 use crate::cluster::slots::Slots;
-use titan_manager::policy::PolicyKind as Policy;
+use titan_manager::policy::PlacementPolicy as Policy;
 
 pub(super) fn parse(text: &str) -> Cluster {
     Cluster::parse(text, Path::new("cluster.toml"), Trust::Named).unwrap_or_else(|error| panic!("{error}"))
 }
 
-pub(super) fn refusal(text: &str) -> String {
-    Cluster::parse(text, Path::new("cluster.toml"), Trust::Named).expect_err("refused").to_string()
+pub(super) fn parse_error(text: &str) -> String {
+    Cluster::parse(text, Path::new("cluster.toml"), Trust::Named).unwrap_err().to_string()
 }
 
 #[test]
-fn an_empty_file_is_the_defaults() {
+fn empty_file_yields_defaults() {
     assert_eq!(parse(""), Cluster::default());
 }
 
@@ -30,7 +30,7 @@ fn old_method_names_are_aliases() {
 }
 
 #[test]
-fn each_kind_of_host_has_a_name() {
+fn host_names_default_from_connection_method() {
     let cluster = parse(
         "[[host]]\nssh = 'ann@render1:2222'\n[[host]]\nlocal = true\n[[host]]\ncommand = ['docker', 'exec', '-i', 'c1']\n\
          [[host]]\nssh = 'gate'\nname = 'my gate'\n",
@@ -41,12 +41,12 @@ fn each_kind_of_host_has_a_name() {
 }
 
 #[test]
-fn a_host_wins_over_the_defaults_and_variables_are_merged() {
+fn host_overrides_defaults_and_merges_env() {
     let cluster = parse(
         "[[host]]\nssh = 'a'\nslots = 2\nenv = { A = 'host' }\n[[host]]\nssh = 'b'\n\
          [defaults]\nslots = 4\nmemory = '4GiB'\nworkdir = '/w'\nenv = { A = 'all', B = 'all' }\n",
     );
-    let [a, b] = &cluster.hosts[..] else { panic!("two hosts") };
+    let [a, b] = &cluster.hosts[..] else { panic!("expected two hosts") };
     assert_eq!((a.slots, b.slots), (Slots::Exactly(2), Slots::Exactly(4)));
     assert_eq!((a.memory, b.memory), (Some(4 << 30), Some(4 << 30)));
     assert_eq!(a.env.values().collect::<Vec<_>>(), ["host", "all"]);
@@ -54,7 +54,7 @@ fn a_host_wins_over_the_defaults_and_variables_are_merged() {
 }
 
 #[test]
-fn scheduler_and_ssh_are_read() {
+fn parses_scheduler_and_ssh_tables() {
     let cluster = parse(
         "[scheduler]\npolicy = 'round-robin'\nlease = 0\nheartbeat = '500ms'\nretries = 0\n\
          [ssh]\ncontrol = 'user'\nconnect_timeout = 3\nport = 2222\njump_hosts = ['gate', 'ann@inner:22']\n",
@@ -69,43 +69,43 @@ fn scheduler_and_ssh_are_read() {
 }
 
 #[test]
-fn numbers_in_variables_are_what_was_written() {
+fn numeric_env_values_keep_source_spelling() {
     let cluster = parse("[[host]]\nssh = 'a'\nenv = { OMP_NUM_THREADS = 4, PYTHON = 3.10, MASK = 0x1F }\n");
     assert_eq!(cluster.hosts[0].env.values().collect::<Vec<_>>(), ["0x1F", "4", "3.10"]);
 }
 
 #[test]
-fn two_spellings_of_one_host_are_found() {
-    let twice = |first: &str, second: &str| {
+fn detects_two_spellings_of_same_host() {
+    let are_duplicates = |first: &str, second: &str| {
         let cluster = parse(&format!("[[host]]\nssh = '{first}'\n[[host]]\nssh = '{second}'\nname = 'other'\n"));
         cluster.find_twice().is_some()
     };
-    assert!(twice("render1", "Render1") && twice("a.lab", "a.lab.") && twice("ann@a", "A"));
-    assert!(!twice("a", "b") && !twice("a:22", "A:23") && !twice("a", "a"));
+    assert!(are_duplicates("render1", "Render1") && are_duplicates("a.lab", "a.lab.") && are_duplicates("ann@a", "A"));
+    assert!(!are_duplicates("a", "b") && !are_duplicates("a:22", "A:23") && !are_duplicates("a", "a"));
 }
 
 #[test]
-fn a_found_file_may_say_how_long_to_wait() {
+fn untrusted_file_may_set_ssh_timeouts() {
     let text = "[[host]]\nssh = 'a'\nworkdir = '/w'\n[ssh]\ncontrol = 'user'\nconnect_timeout = 3\nstart_timeout = 9\n\
                 server_alive_interval = 5\n";
     assert!(Cluster::parse(text, Path::new("./cluster.toml"), Trust::Found).is_ok());
 }
 
 #[test]
-fn many_problems_are_told_up_to_a_bound() {
-    let told = refusal(&"[[host]]\n".repeat(1000));
-    assert_eq!(told.matches("error: ").count(), 101);
-    assert!(told.ends_with("error: 900 more errors in cluster.toml"), "{told}");
+fn reported_errors_are_capped() {
+    let report = parse_error(&"[[host]]\n".repeat(1000));
+    assert_eq!(report.matches("error: ").count(), 101);
+    assert!(report.ends_with("error: 900 more errors in cluster.toml"), "{report}");
 }
 
 #[test]
-fn depth_and_length_are_bounded() {
+fn nesting_depth_and_file_size_are_limited() {
     for text in ["a = ".to_owned() + &"[".repeat(500_000), "a.".repeat(300_000) + "b = 1", "{".repeat(500_000)] {
-        assert!(refusal(&text).len() < 1000);
+        assert!(parse_error(&text).len() < 1000);
     }
-    assert!(refusal(&"#".repeat((1 << 20) + 1)).contains("larger than 1.0 MiB"));
+    assert!(parse_error(&"#".repeat((1 << 20) + 1)).contains("larger than 1.0 MiB"));
     let labels: String = (0..110_000).map(|number| format!("'{number}',")).collect();
-    assert!(refusal(&format!("[[host]]\nssh = 'a'\nlabels = [{labels}]\n")).contains("more than 256 labels"));
+    assert!(parse_error(&format!("[[host]]\nssh = 'a'\nlabels = [{labels}]\n")).contains("more than 256 labels"));
     let hosts: String = (0..20_000).map(|number| format!("[[host]]\nssh = 'h{number}'\n")).collect();
     assert_eq!(parse(&hosts).hosts.len(), 20_000);
 }

@@ -1,28 +1,32 @@
-//! Folder and home directory against which a file's local paths are resolved.
+//! Resolves the local paths that a configuration file contains.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
-/// Resolves paths against a folder, and `~/` against the home. The result is absolute if these are.
+/// The directories against which relative paths and `~/` are resolved.
+///
+/// Resolved paths are absolute if these directories are absolute.
 #[derive(Clone, Copy, Debug)]
 pub struct Anchor<'p> {
-    pub folder: &'p Path,
+    pub base_dir: &'p Path,
     pub home: Option<&'p Path>,
 }
 
 impl Anchor<'_> {
-    pub fn path(&self, path: &Path) -> PathBuf {
-        self.folder.join(self.below_home(path).as_deref().unwrap_or(path))
+    /// Expands a leading `~/`, and resolves a relative path against the base directory.
+    pub fn resolve(&self, path: &Path) -> PathBuf {
+        self.base_dir.join(self.expand_tilde(path).as_deref().unwrap_or(path))
     }
 
-    /// Replaces a leading `~/` by the home; none for other paths. The rest keeps its bytes: `/./` has a meaning in
-    /// paths of files.
-    pub fn below_home(&self, path: &Path) -> Option<PathBuf> {
-        let below = path.as_os_str().as_bytes().strip_prefix(b"~")?;
-        let is_home = below.is_empty() || below.starts_with(b"/");
-        let home = self.home.filter(|_| is_home)?.as_os_str().as_bytes();
-        Some(PathBuf::from(OsString::from_vec([home, below].concat())))
+    /// Replaces a leading `~/` with the home directory. Returns `None` if there is no such prefix or no home directory.
+    ///
+    /// The rest of the path is not normalized, because `/./` is significant in the paths of task files.
+    pub fn expand_tilde(&self, path: &Path) -> Option<PathBuf> {
+        let after_tilde = path.as_os_str().as_bytes().strip_prefix(b"~")?;
+        let refers_to_home = after_tilde.is_empty() || after_tilde.starts_with(b"/");
+        let home = self.home.filter(|_| refers_to_home)?.as_os_str().as_bytes();
+        Some(PathBuf::from(OsString::from_vec([home, after_tilde].concat())))
     }
 }
 
@@ -31,17 +35,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_is_relative_to_the_folder_or_to_the_home() {
-        let anchor = Anchor { folder: Path::new("/lab"), home: Some(Path::new("/home/ann")) };
-        for (path, full) in [
+    fn paths_resolve_against_base_dir_or_home() {
+        let anchor = Anchor { base_dir: Path::new("/lab"), home: Some(Path::new("/home/ann")) };
+        for (path, expected) in [
             ("agents/arm", "/lab/agents/arm"),
             ("/opt/agent", "/opt/agent"),
             ("~/.ssh/lab", "/home/ann/.ssh/lab"),
             ("~", "/home/ann"),
             ("~ann/x", "/lab/~ann/x"),
         ] {
-            assert_eq!(anchor.path(Path::new(path)), Path::new(full));
+            assert_eq!(anchor.resolve(Path::new(path)), Path::new(expected));
         }
-        assert_eq!(Anchor { home: None, ..anchor }.path(Path::new("~/x")), Path::new("/lab/~/x"));
+        assert_eq!(Anchor { home: None, ..anchor }.resolve(Path::new("~/x")), Path::new("/lab/~/x"));
     }
 }

@@ -1,113 +1,115 @@
-//! Mistakes in a file, reported as a compiler does: with the place and the remedy.
+//! Collects the errors in a TOML file and formats them like compiler diagnostics, with a source excerpt and a hint.
 
 use std::ops::Range;
 
-use super::excerpt::Excerpt;
-use crate::text::counted;
+use super::excerpt::SourceExcerpt;
+use crate::text::pluralize;
 use crate::units::human_size;
 
-/// Most problems of one file that are reported; the others are only counted.
-const MOST_TOLD: usize = 100;
+/// Maximum number of errors that are shown per file. Further errors are only counted.
+const MAX_REPORTED_ERRORS: usize = 100;
 
-/// A file that can't be used. Its text is complete: it begins with `error: ` and ends without a newline.
+/// An error for an unreadable or invalid file.
+///
+/// The message is fully formatted: it starts with `error: ` and has no trailing newline.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct ConfigError(pub(super) String);
 
 impl ConfigError {
-    pub(super) fn too_large(file: &str, most_bytes: u64) -> Self {
+    pub(super) fn too_large(file_name: &str, max_bytes: u64) -> Self {
         Self(format!(
-            "error: {file} is larger than {} (hint: check that this is the right file)",
-            human_size(most_bytes)
+            "error: {file_name} is larger than {} (hint: check that this is the right file)",
+            human_size(max_bytes)
         ))
     }
 }
 
-/// One thing that is wrong in a file.
+/// An error at a specific location in a file.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Problem {
-    /// Place in the file, in bytes.
+pub struct SpannedError {
+    /// Byte range in the file.
     pub span: Range<usize>,
-    /// Description of the mistake.
     pub message: String,
-    /// Remedy, shown beside the carets; may be empty.
-    pub label: String,
-    /// Another place that has to do with it, and a description of that place.
+    /// A suggested fix, shown next to the carets. May be empty.
+    pub hint: String,
+    /// A related location and its description, such as the first definition of a duplicate.
     pub related: Option<(Range<usize>, &'static str)>,
 }
 
-/// Problems that were found in one file so far.
+/// Collects the errors in one file.
 #[derive(Debug, Default)]
-pub struct Problems {
-    found: Vec<Problem>,
-    was_accepted: bool,
+pub struct ErrorCollector {
+    errors: Vec<SpannedError>,
+    is_lenient: bool,
 }
 
-impl Problems {
-    /// Starts the list for a file with which a batch has already begun. The titan that accepted it then may have
-    /// refused less.
-    pub fn of_accepted() -> Self {
-        Self { was_accepted: true, ..Self::default() }
+impl ErrorCollector {
+    /// Creates a collector that skips newer checks, for re-reading the file of a batch that has already started.
+    ///
+    /// An older version of Titan may have accepted the file, and the batch must remain resumable.
+    pub fn lenient() -> Self {
+        Self { is_lenient: true, ..Self::default() }
     }
 
-    /// True if a batch has already begun with the file.
-    pub fn was_accepted(&self) -> bool {
-        self.was_accepted
+    /// Returns `true` if this collector was created with [`Self::lenient`].
+    pub fn is_lenient(&self) -> bool {
+        self.is_lenient
     }
 
-    /// Notes a value that could be used as it was written but is certainly a mistake. A batch that has already begun
-    /// with it goes on with it.
-    pub fn add_mistake(&mut self, span: Range<usize>, message: impl Into<String>, label: impl Into<String>) {
-        if !self.was_accepted {
-            self.add(span, message, label);
+    /// Records an error for a value that is usable but clearly unintended. A lenient collector ignores the error.
+    pub fn add_unless_lenient(&mut self, span: Range<usize>, message: impl Into<String>, hint: impl Into<String>) {
+        if !self.is_lenient {
+            self.add(span, message, hint);
         }
     }
 
-    /// Notes a problem and the remedy, which may be empty.
-    pub fn add(&mut self, span: Range<usize>, message: impl Into<String>, label: impl Into<String>) {
-        self.found.push(Problem { span, message: message.into(), label: label.into(), related: None });
+    /// Records an error. The hint may be empty.
+    pub fn add(&mut self, span: Range<usize>, message: impl Into<String>, hint: impl Into<String>) {
+        self.errors.push(SpannedError { span, message: message.into(), hint: hint.into(), related: None });
     }
 
-    /// Notes a problem that has to do with another place.
-    pub fn add_related(&mut self, problem: Problem) {
-        self.found.push(problem);
+    /// Records a prebuilt error, such as one with a related location.
+    pub fn push(&mut self, error: SpannedError) {
+        self.errors.push(error);
     }
 
-    /// Replaces the remedy of the problem at a place.
-    pub fn relabel(&mut self, span: &Range<usize>, label: String) {
-        if let Some(problem) = self.found.iter_mut().rev().find(|problem| problem.span == *span) {
-            problem.label = label;
+    /// Replaces the hint of the most recent error at `span`.
+    pub fn replace_hint(&mut self, span: &Range<usize>, hint: String) {
+        if let Some(error) = self.errors.iter_mut().rev().find(|error| error.span == *span) {
+            error.hint = hint;
         }
     }
 
-    /// Returns the number of problems so far.
+    /// Returns the number of recorded errors.
     pub fn count(&self) -> usize {
-        self.found.len()
+        self.errors.len()
     }
 
-    /// True if there are so many problems that another one would most likely not be reported.
-    pub fn are_enough(&self) -> bool {
-        self.count() >= MOST_TOLD
+    /// Returns `true` if the reporting limit has been reached, so further errors are unlikely to be shown.
+    pub fn is_full(&self) -> bool {
+        self.count() >= MAX_REPORTED_ERRORS
     }
 
-    /// Returns `value` if there were no problems, and an error with all of them otherwise.
-    pub fn unless_any<T>(self, file: &str, text: &str, value: T) -> Result<T, ConfigError> {
-        if self.found.is_empty() { Ok(value) } else { Err(ConfigError(report(file, text, self.found))) }
+    /// Returns `value` if no errors were recorded. Otherwise, returns a report of all errors.
+    pub fn into_result<T>(self, file_name: &str, text: &str, value: T) -> Result<T, ConfigError> {
+        if self.errors.is_empty() { Ok(value) } else { Err(ConfigError(format_errors(file_name, text, self.errors))) }
     }
 }
 
-/// Describes the problems of a file, each with the line that it is on.
-fn report(file: &str, text: &str, mut problems: Vec<Problem>) -> String {
-    titan_collections::sort_by_key(&mut problems, |problem| problem.span.start);
-    let told = problems.iter().take(MOST_TOLD).map(|Problem { span, message, label, related }| {
-        let excerpt = Excerpt::of(text, span);
-        let note = related.as_ref().map(|(span, what)| {
+/// Formats the errors in source order, each with an excerpt of its line.
+fn format_errors(file_name: &str, text: &str, mut errors: Vec<SpannedError>) -> String {
+    titan_collections::sort_by_key(&mut errors, |error| error.span.start);
+    let messages = errors.iter().take(MAX_REPORTED_ERRORS).map(|SpannedError { span, message, hint, related }| {
+        let excerpt = SourceExcerpt::new(text, span);
+        let note = related.as_ref().map(|(span, description)| {
             let margin = " ".repeat(excerpt.line.to_string().len());
-            format!("\n{margin} = note: {what} on line {}", Excerpt::of(text, span).line)
+            format!("\n{margin} = note: {description} on line {}", SourceExcerpt::new(text, span).line)
         });
-        format!("error: {message}\n{}{}", excerpt.show(file, label), note.unwrap_or_default())
+        format!("error: {message}\n{}{}", excerpt.render(file_name, hint), note.unwrap_or_default())
     });
-    let untold = problems.len().saturating_sub(MOST_TOLD);
-    let rest = (untold > 0).then(|| format!("error: {} in {file}", counted(untold as u64, "more error")));
-    told.chain(rest).collect::<Vec<_>>().join("\n\n")
+    let omitted_count = errors.len().saturating_sub(MAX_REPORTED_ERRORS);
+    let summary =
+        (omitted_count > 0).then(|| format!("error: {} in {file_name}", pluralize(omitted_count as u64, "more error")));
+    messages.chain(summary).collect::<Vec<_>>().join("\n\n")
 }

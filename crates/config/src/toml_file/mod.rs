@@ -1,20 +1,19 @@
-//! Reads TOML files that users write: reads a file within bounds, takes values out of it, and reports each mistake at
-//! its place.
+//! Reads user-written TOML files, extracts typed values, and reports errors with their source locations.
 //!
-//! Knows nothing of the meaning of any key. All problems of a file are gathered and reported together, in the file's
-//! order.
+//! This module is generic: callers define the keys and their meaning. All errors in a file are collected and then
+//! reported together, in source order.
 
 pub mod anchor;
+mod confusables;
 mod error;
 mod excerpt;
 mod read;
 mod scalar;
 mod section;
-mod slips;
 mod syntax;
 
-pub use error::{ConfigError, Problem, Problems};
-pub use read::{read_long_text, read_text};
-pub use scalar::{plain_number, rewritten, whole, written};
-pub use section::{Rules, Section, array_remedy, is_resource_name, no_nul, quoted};
-pub use syntax::{parse_document, parse_long_document};
+pub use error::{ConfigError, ErrorCollector, SpannedError};
+pub use read::{read_text, read_text_with_limit};
+pub use scalar::{canonical_scalar_text, integer_value, normalize_integer, scalar_text};
+pub use section::{SectionReader, SectionSchema, array_hint, check_no_nul, is_resource_name, toml_quote};
+pub use syntax::{parse_document, parse_document_with_limit};

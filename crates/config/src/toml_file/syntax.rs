@@ -1,99 +1,107 @@
-//! First step of reading a file: parses it as TOML, and explains syntax errors to users who don't know TOML.
+//! Parses TOML syntax, and rewords syntax errors for users who are not familiar with TOML.
 
 use std::ops::Range;
 
 use toml::Spanned;
 use toml::de::{DeTable, Error};
 
-use super::error::{ConfigError, Problem, Problems};
-use super::read::MOST_FILE_BYTES;
-use super::slips;
+use super::confusables;
+use super::error::{ConfigError, ErrorCollector, SpannedError};
+use super::read::MAX_FILE_BYTES;
 use crate::text::{printable, shorten};
 
-/// Parses a text. Only the first syntax error is reported, since everything after it would be a guess. If slips explain
-/// it, all of them are reported instead.
-pub fn parse_document<'t>(text: &'t str, file: &str) -> Result<Spanned<DeTable<'t>>, ConfigError> {
-    parse_long_document(text, file, MOST_FILE_BYTES)
+/// Parses `text` as a TOML document.
+///
+/// Only the first syntax error is reported, because later errors are unreliable. If a confusable Unicode character may
+/// have caused the error, all confusable characters are reported instead.
+pub fn parse_document<'t>(text: &'t str, file_name: &str) -> Result<Spanned<DeTable<'t>>, ConfigError> {
+    parse_document_with_limit(text, file_name, MAX_FILE_BYTES)
 }
 
-/// Parses a text of up to `most_bytes`.
-pub fn parse_long_document<'t>(
+/// Like [`parse_document`], but with a custom size limit.
+pub fn parse_document_with_limit<'t>(
     text: &'t str,
-    file: &str,
-    most_bytes: u64,
+    file_name: &str,
+    max_bytes: u64,
 ) -> Result<Spanned<DeTable<'t>>, ConfigError> {
-    if text.len() as u64 > most_bytes {
-        return Err(ConfigError::too_large(file, most_bytes));
+    if text.len() as u64 > max_bytes {
+        return Err(ConfigError::too_large(file_name, max_bytes));
     }
     match DeTable::parse(text) {
         Ok(table) => Ok(table),
         Err(error) => {
-            let mut problems = Problems::default();
-            note(&error, text, &mut problems);
-            problems.unless_any(file, text, Spanned::new(0..0, DeTable::new()))
+            let mut errors = ErrorCollector::default();
+            record_syntax_error(&error, text, &mut errors);
+            errors.into_result(file_name, text, Spanned::new(0..0, DeTable::new()))
         }
     }
 }
 
-fn note(error: &Error, text: &str, problems: &mut Problems) {
+fn record_syntax_error(error: &Error, text: &str, errors: &mut ErrorCollector) {
     let span = error.span().filter(|span| text.is_char_boundary(span.start)).unwrap_or(0..0);
-    let found = text.get(span.clone()).unwrap_or_default();
-    let slips = slips::find(text);
+    let token = text.get(span.clone()).unwrap_or_default();
+    let confusable_errors = confusables::find_confusables(text);
     let line_end = text.get(span.start..).and_then(|rest| rest.find('\n')).map_or(text.len(), |end| span.start + end);
-    if slips.first().is_some_and(|first| first.span.start <= line_end) {
-        slips.into_iter().for_each(|Problem { span, message, label, .. }| problems.add(span, message, label));
+    if confusable_errors.first().is_some_and(|first| first.span.start <= line_end) {
+        confusable_errors
+            .into_iter()
+            .for_each(|SpannedError { span, message, hint, .. }| errors.add(span, message, hint));
         return;
     }
-    let (message, label) = match error.message() {
-        _ if let Some(remedy) = other_word(found) => ("invalid value".to_owned(), remedy),
-        "duplicate key" => (format!("duplicate key '{}'", shorten(found)), "already defined earlier".to_owned()),
-        said if said.starts_with("string values must be quoted") => unquoted(found, text, &span),
-        said => {
-            let (message, label) = plain_words(said, text, span.start);
-            (printable(message), label.to_owned())
+    let (message, hint) = match error.message() {
+        _ if let Some(hint) = foreign_literal_hint(token) => ("invalid value".to_owned(), hint),
+        "duplicate key" => (format!("duplicate key '{}'", shorten(token)), "already defined earlier".to_owned()),
+        parser_message if parser_message.starts_with("string values must be quoted") => {
+            explain_unquoted_value(token, text, &span)
+        }
+        parser_message => {
+            let (message, hint) = explain_parser_error(parser_message, text, span.start);
+            (printable(message), hint.to_owned())
         }
     };
-    problems.add(span, message, label);
+    errors.add(span, message, hint);
 }
 
-/// Explains an error of the parser to users who don't know TOML, and says what to do.
-fn plain_words<'s>(said: &'s str, text: &str, at: usize) -> (&'s str, &'static str) {
-    let line_start = text[..at].rfind('\n').map_or(0, |newline| newline + 1);
+/// Translates a message from the TOML parser into a friendlier message and a hint.
+fn explain_parser_error<'s>(parser_message: &'s str, text: &str, offset: usize) -> (&'s str, &'static str) {
+    let line_start = text[..offset].rfind('\n').map_or(0, |newline| newline + 1);
     let line = text[line_start..].trim_start();
-    match said {
+    match parser_message {
         _ if line.starts_with("```") => ("unexpected Markdown code fence", "remove this line"),
         _ if line.starts_with("//") || line.starts_with("--") => ("invalid comment syntax", "comments start with #"),
-        _ if said.contains("escape") || said.contains("unicode value") => {
+        _ if parser_message.contains("escape") || parser_message.contains("unicode value") => {
             ("invalid escape sequence in a double-quoted string", "write the backslash twice, or use single quotes")
         }
-        _ if said.starts_with("unexpected leading zero") => {
+        _ if parser_message.starts_with("unexpected leading zero") => {
             ("a number cannot have a leading zero", "put the value in quotes")
         }
-        _ if said.starts_with("unexpected key or value") && text[at..].starts_with([',', ';']) => {
+        _ if parser_message.starts_with("unexpected key or value") && text[offset..].starts_with([',', ';']) => {
             ("unexpected separator after a value", "remove this separator")
         }
-        _ if said.starts_with("key with no value") => ("missing value for key", "expected key = value"),
-        _ if said.starts_with("unclosed array table") => (said, "an array of tables starts with [[name]]"),
-        _ if said.starts_with("unclosed table") => (said, "a table starts with [name]"),
+        _ if parser_message.starts_with("key with no value") => ("missing value for key", "expected key = value"),
+        _ if parser_message.starts_with("unclosed array table") => {
+            (parser_message, "an array of tables starts with [[name]]")
+        }
+        _ if parser_message.starts_with("unclosed table") => (parser_message, "a table starts with [name]"),
         "recursion limit" | "cannot recurse further; max recursion depth met" => ("values are nested too deeply", ""),
-        _ => (said, ""),
+        _ => (parser_message, ""),
     }
 }
 
-/// Returns the remedy for a word that is a value in other languages.
-fn other_word(found: &str) -> Option<String> {
-    let truth = match found.to_ascii_lowercase().as_str() {
+/// Returns a hint if `token` is a boolean or null literal from another language, such as `yes` or `None`.
+fn foreign_literal_hint(token: &str) -> Option<String> {
+    let literal = match token.to_ascii_lowercase().as_str() {
         "yes" | "on" | "true" => "true",
         "no" | "off" | "false" => "false",
         "null" | "none" | "nil" => return Some("TOML has no null value: omit the key instead".to_owned()),
         _ => return None,
     };
-    Some(format!("use {truth} for a boolean or \"{found}\" for a string"))
+    Some(format!("use {literal} for a boolean or \"{token}\" for a string"))
 }
 
-fn unquoted(found: &str, text: &str, span: &Range<usize>) -> (String, String) {
-    let after = text.get(span.start..).unwrap_or_default();
-    if found.is_empty() && (after.is_empty() || after.starts_with(['\n', '\r', '#'])) {
+fn explain_unquoted_value(token: &str, text: &str, span: &Range<usize>) -> (String, String) {
+    let rest = text.get(span.start..).unwrap_or_default();
+    if token.is_empty() && (rest.is_empty() || rest.starts_with(['\n', '\r', '#'])) {
         return ("missing value for key".to_owned(), "add a value after '='".to_owned());
     }
     ("invalid value".to_owned(), "strings must be quoted".to_owned())

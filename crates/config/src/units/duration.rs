@@ -1,14 +1,15 @@
-//! Durations: `90`, `90s`, `10 min`, `1h30m`, `2 hours`, `4 min 5 s`; a bare number is seconds. A duration that titan shows can be typed
-//! again.
+//! Parses and formats durations such as `90s`, `10 min`, `1h30m`, `2 hours` and `4 min 5 s`.
+//!
+//! A number without a unit is in seconds. The parser accepts the formats that Titan prints.
 
 use std::time::Duration;
 
-use super::{Quantity, UnitError, UnitProblem, unknown_unit};
+use super::{Quantity, UnitError, UnitErrorKind, unknown_unit_error};
 
-/// The longest duration that can be written. Beyond it adding to a point in time could overflow on some system.
-pub(super) const LONGEST: Duration = Duration::from_secs(36_500 * 86_400);
+/// The longest accepted duration. Adding a longer one to a timestamp could overflow on some platforms.
+pub(super) const MAX_DURATION: Duration = Duration::from_secs(36_500 * 86_400);
 
-/// The units, longest last, with their nanoseconds.
+/// Unit symbols and their lengths in nanoseconds, in ascending order.
 const UNITS: [(&str, u128); 6] = [
     ("ms", 1_000_000),
     ("s", 1_000_000_000),
@@ -18,8 +19,8 @@ const UNITS: [(&str, u128); 6] = [
     ("w", 604_800_000_000_000),
 ];
 
-/// Longer names of the units. Capitals and the plural are accepted too.
-const LONG_NAMES: [(&str, &str); 10] = [
+/// Long unit names and their symbols. The names are case-insensitive and may be plural.
+const UNIT_ALIASES: [(&str, &str); 10] = [
     ("msec", "ms"),
     ("millisecond", "ms"),
     ("sec", "s"),
@@ -33,69 +34,70 @@ const LONG_NAMES: [(&str, &str); 10] = [
 ];
 
 pub fn parse_duration(text: &str) -> Result<Duration, UnitError> {
-    parse(text)
-        .map_err(|problem| UnitError::new(problem, r#"expected a duration such as "90s", "10m", "1h30m" or "1d""#))
+    parse(text).map_err(|kind| UnitError::new(kind, r#"expected a duration such as "90s", "10m", "1h30m" or "1d""#))
 }
 
-/// Reads the time that something may take, which can't be zero.
+/// Parses a timeout, which must not be zero.
 pub fn parse_timeout(text: &str) -> Result<Duration, UnitError> {
     match parse_duration(text)? {
         Duration::ZERO => {
-            Err(UnitError::new(UnitProblem::ZeroTimeout, "omit the timeout, or use a long one such as \"365d\""))
+            Err(UnitError::new(UnitErrorKind::ZeroTimeout, "omit the timeout, or use a long one such as \"365d\""))
         }
         timeout => Ok(timeout),
     }
 }
 
-fn parse(text: &str) -> Result<Duration, UnitProblem> {
+fn parse(text: &str) -> Result<Duration, UnitErrorKind> {
     let mut rest = text;
-    let first = Quantity::take(&mut rest)?;
-    let is_alone = rest.is_empty();
-    let mut total_ns = in_ns(&first, is_alone)?;
+    let first = Quantity::parse_next(&mut rest)?;
+    let is_only_quantity = rest.is_empty();
+    let mut total_ns = to_nanos(&first, is_only_quantity)?;
     while !rest.is_empty() {
-        total_ns = total_ns.saturating_add(in_ns(&Quantity::take(&mut rest)?, false)?);
+        total_ns = total_ns.saturating_add(to_nanos(&Quantity::parse_next(&mut rest)?, false)?);
     }
     match u64::try_from(total_ns).map(Duration::from_nanos) {
-        Ok(duration) if duration <= LONGEST => Ok(duration),
-        _ => Err(UnitProblem::TooLong),
+        Ok(duration) if duration <= MAX_DURATION => Ok(duration),
+        _ => Err(UnitErrorKind::TooLong),
     }
 }
 
-/// Converts a quantity to nanoseconds. Only a number that is alone needs no unit: the 30 of `1h30` may be minutes or seconds.
-fn in_ns(quantity: &Quantity<'_>, is_alone: bool) -> Result<u128, UnitProblem> {
+/// Converts a quantity to nanoseconds. The unit is optional only if there is no other quantity, because the 30 in
+/// `1h30` could mean minutes or seconds.
+fn to_nanos(quantity: &Quantity<'_>, is_only_quantity: bool) -> Result<u128, UnitErrorKind> {
     let unit_ns = match quantity.unit {
-        "" if is_alone => 1_000_000_000,
-        "" => return Err(UnitProblem::NoUnit),
-        unit => unit_ns(unit)?,
+        "" if is_only_quantity => 1_000_000_000,
+        "" => return Err(UnitErrorKind::MissingUnit),
+        unit => parse_unit_ns(unit)?,
     };
-    Ok(quantity.times(unit_ns).unwrap_or(u128::MAX))
+    Ok(quantity.multiply(unit_ns).unwrap_or(u128::MAX))
 }
 
-fn unit_ns(unit: &str) -> Result<u128, UnitProblem> {
-    let of_short = |short: &str| UNITS.iter().find(|(name, _)| *name == short).map(|(_, unit_ns)| *unit_ns);
-    // Short units have to be in small letters: a capital M would be months elsewhere.
-    if let Some(unit_ns) = of_short(unit) {
+fn parse_unit_ns(unit: &str) -> Result<u128, UnitErrorKind> {
+    let lookup_ns = |symbol: &str| UNITS.iter().find(|(name, _)| *name == symbol).map(|(_, unit_ns)| *unit_ns);
+    // Symbols are case-sensitive, because other tools use `M` for months.
+    if let Some(unit_ns) = lookup_ns(unit) {
         return Ok(unit_ns);
     }
-    let folded = unit.to_ascii_lowercase();
-    let singular = folded.strip_suffix('s').unwrap_or(&folded);
-    let short = LONG_NAMES.iter().find(|(name, _)| *name == singular).and_then(|(_, short)| of_short(short));
-    short.ok_or_else(|| match unit.starts_with(':') {
-        true => UnitProblem::ClockFormat,
-        false => unknown_unit(unit, &UNITS.map(|(name, _)| name)),
+    let lowercase = unit.to_ascii_lowercase();
+    let singular = lowercase.strip_suffix('s').unwrap_or(&lowercase);
+    let alias_ns = UNIT_ALIASES.iter().find(|(name, _)| *name == singular).and_then(|(_, symbol)| lookup_ns(symbol));
+    alias_ns.ok_or_else(|| match unit.starts_with(':') {
+        true => UnitErrorKind::ClockFormat,
+        false => unknown_unit_error(unit, &UNITS.map(|(name, _)| name)),
     })
 }
 
-/// The shortest text that [`parse_duration`] reads as exactly this duration: `500ms`, `90s`, `10m`.
+/// Formats a duration compactly and without loss, so that [`parse_duration`] returns the same value: `500ms`, `90s`,
+/// `10m`.
 pub fn exact_duration(duration: Duration) -> String {
     let seconds = duration.as_secs();
     let ns = duration.subsec_nanos();
     if ns == 0 {
-        let in_whole = |unit: u64| seconds >= 2 * unit && seconds.is_multiple_of(unit);
+        let fits_unit = |unit: u64| seconds >= 2 * unit && seconds.is_multiple_of(unit);
         return match seconds {
-            _ if in_whole(86_400) => format!("{}d", seconds / 86_400),
-            _ if in_whole(3_600) => format!("{}h", seconds / 3_600),
-            _ if in_whole(60) => format!("{}m", seconds / 60),
+            _ if fits_unit(86_400) => format!("{}d", seconds / 86_400),
+            _ if fits_unit(3_600) => format!("{}h", seconds / 3_600),
+            _ if fits_unit(60) => format!("{}m", seconds / 60),
             _ => format!("{seconds}s"),
         };
     }
@@ -105,7 +107,7 @@ pub fn exact_duration(duration: Duration) -> String {
     format!("{}s", format!("{seconds}.{ns:09}").trim_end_matches('0'))
 }
 
-/// A duration for people, in two figures or so: `340 ms`, `12.3 s`, `4 min 5 s`, `3 h 20 min`, `2 d 4 h`.
+/// Formats a rounded duration for display: `340 ms`, `12.3 s`, `4 min 5 s`, `3 h 20 min`, `2 d 4 h`.
 pub fn human_duration(duration: Duration) -> String {
     let ms = duration.as_millis();
     let tenths = (ms + 50) / 100;
@@ -132,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_unit_means_what_it_says() {
+    fn parses_all_units() {
         for (text, ms) in [
             ("90", 90_000),
             ("90s", 90_000),
@@ -156,21 +158,21 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_says_what_to_write() {
-        let say = |text| parse_duration(text).expect_err("refused");
-        insta::assert_snapshot!(say("5M"), @r#"unknown unit 'M' (did you mean 'm'?): expected a duration such as "90s", "10m", "1h30m" or "1d""#);
-        insta::assert_snapshot!(say("1h30"), @r#"missing unit after a number: expected a duration such as "90s", "10m", "1h30m" or "1d""#);
-        insta::assert_snapshot!(say("3 months"), @r#"unknown unit 'months' (valid units are ms, s, m, h, d, w): expected a duration such as "90s", "10m", "1h30m" or "1d""#);
-        insta::assert_snapshot!(say("01:30:00"), @r#"HH:MM:SS format is not supported (for 01:30:00, use 1h30m): expected a duration such as "90s", "10m", "1h30m" or "1d""#);
-        insta::assert_snapshot!(say("1,5h"), @r#"the decimal separator must be a period, as in 1.5: expected a duration such as "90s", "10m", "1h30m" or "1d""#);
-        insta::assert_snapshot!(say("soon"), @r#"the value does not start with a number: expected a duration such as "90s", "10m", "1h30m" or "1d""#);
-        insta::assert_snapshot!(say("-5"), @r#"the number is negative: expected a duration such as "90s", "10m", "1h30m" or "1d""#);
-        insta::assert_snapshot!(say("99999999d"), @r#"the maximum is 36500d: expected a duration such as "90s", "10m", "1h30m" or "1d""#);
-        insta::assert_snapshot!(say("5 fortnights"), @r#"unknown unit 'fortnights' (valid units are ms, s, m, h, d, w): expected a duration such as "90s", "10m", "1h30m" or "1d""#);
+    fn errors_include_hints() {
+        let parse_error = |text| parse_duration(text).expect_err("input should be invalid");
+        insta::assert_snapshot!(parse_error("5M"), @r#"unknown unit 'M' (did you mean 'm'?): expected a duration such as "90s", "10m", "1h30m" or "1d""#);
+        insta::assert_snapshot!(parse_error("1h30"), @r#"missing unit after a number: expected a duration such as "90s", "10m", "1h30m" or "1d""#);
+        insta::assert_snapshot!(parse_error("3 months"), @r#"unknown unit 'months' (valid units are ms, s, m, h, d, w): expected a duration such as "90s", "10m", "1h30m" or "1d""#);
+        insta::assert_snapshot!(parse_error("01:30:00"), @r#"HH:MM:SS format is not supported (for 01:30:00, use 1h30m): expected a duration such as "90s", "10m", "1h30m" or "1d""#);
+        insta::assert_snapshot!(parse_error("1,5h"), @r#"the decimal separator must be a period, as in 1.5: expected a duration such as "90s", "10m", "1h30m" or "1d""#);
+        insta::assert_snapshot!(parse_error("soon"), @r#"the value does not start with a number: expected a duration such as "90s", "10m", "1h30m" or "1d""#);
+        insta::assert_snapshot!(parse_error("-5"), @r#"the number is negative: expected a duration such as "90s", "10m", "1h30m" or "1d""#);
+        insta::assert_snapshot!(parse_error("99999999d"), @r#"the maximum is 36500d: expected a duration such as "90s", "10m", "1h30m" or "1d""#);
+        insta::assert_snapshot!(parse_error("5 fortnights"), @r#"unknown unit 'fortnights' (valid units are ms, s, m, h, d, w): expected a duration such as "90s", "10m", "1h30m" or "1d""#);
     }
 
     #[test]
-    fn people_read_two_figures() {
+    fn human_duration_rounds_to_at_most_two_units() {
         let cases = [(0, "0 ms"), (999, "999 ms"), (12_345, "12.3 s"), (59_960, "1 min 0 s"), (245_000, "4 min 5 s")];
         for (ms, text) in
             cases.into_iter().chain([(3_599_700, "1 h 0 min"), (12_000_000, "3 h 20 min"), (187_200_000, "2 d 4 h")])
@@ -181,26 +183,26 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_text_gets_an_answer(text in "([0-9]{1,40}(\\.[0-9]{1,20})? ?(ms|s|m|h|d|min|hours)? ?){1,4}|.*") {
+        fn parse_never_panics(text in "([0-9]{1,40}(\\.[0-9]{1,20})? ?(ms|s|m|h|d|min|hours)? ?){1,4}|.*") {
             let _ = parse_duration(&text);
         }
 
         #[test]
-        fn an_exact_text_is_read_as_the_same_duration(ns in 0..=LONGEST.as_nanos() as u64, unit in 0..4u32) {
-            let step = [1, 1_000_000, 1_000_000_000, 60_000_000_000][unit as usize];
-            let duration = Duration::from_nanos(ns / step * step);
+        fn exact_duration_round_trips(ns in 0..=MAX_DURATION.as_nanos() as u64, step_index in 0..4u32) {
+            let step_ns = [1, 1_000_000, 1_000_000_000, 60_000_000_000][step_index as usize];
+            let duration = Duration::from_nanos(ns / step_ns * step_ns);
             prop_assert_eq!(parse_duration(&exact_duration(duration)), Ok(duration));
         }
 
         #[test]
-        fn what_people_are_shown_is_read_as_nearly_the_same(ms in 0..LONGEST.as_millis() as u64) {
+        fn human_duration_round_trips_approximately(ms in 0..MAX_DURATION.as_millis() as u64) {
             let duration = Duration::from_millis(ms);
-            let read = parse_duration(&human_duration(duration)).expect("what is shown can be typed");
-            prop_assert!(read.abs_diff(duration) <= duration / 20, "{duration:?} became {read:?}");
+            let parsed = parse_duration(&human_duration(duration)).expect("formatted duration should parse");
+            prop_assert!(parsed.abs_diff(duration) <= duration / 20, "{duration:?} became {parsed:?}");
         }
 
         #[test]
-        fn any_duration_has_a_text_for_people(seconds: u64, ns in 0..1_000_000_000u32) {
+        fn human_duration_is_always_short(seconds: u64, ns in 0..1_000_000_000u32) {
             prop_assert!(human_duration(Duration::new(seconds, ns)).len() < 40);
         }
     }

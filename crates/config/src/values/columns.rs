@@ -1,128 +1,131 @@
-//! `--colsep`: the separator between the columns of a value. As in GNU parallel it is a regular expression. Punctuation that would be
-//! useless as a pattern stands for itself.
+//! Splits values into columns (`--colsep` and `--csv`).
+//!
+//! As in GNU parallel, the separator is a regular expression. Punctuation that would be useless as a regex, such as
+//! `|`, is matched literally.
 
 use regex_lite::Regex;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::as_text;
 
-/// Separators that spreadsheets save tables with. In such tables double quotes hold a cell together.
-const OF_SPREADSHEETS: &[u8] = b",;\t|";
-/// Characters that have a meaning in a regular expression.
-const SIGNS: &str = r"\.+*?()|[]{}^$";
+/// Separators that spreadsheets use when exporting. With these, a cell may be enclosed in double quotes.
+const SPREADSHEET_SEPARATORS: &[u8] = b",;\t|";
+const REGEX_METACHARACTERS: &str = r"\.+*?()|[]{}^$";
 
-/// Rules for cutting a value into columns.
+/// How a row is split into cells.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Columns {
-    separator: Separator,
-    pub(super) quotes: Quotes,
-    /// True if blanks around cells are removed.
+pub struct ColumnFormat {
+    separator: ColumnSeparator,
+    pub(super) quotes: QuoteMode,
+    /// Whether whitespace around cells is removed.
     pub(super) trims: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Separator {
+enum ColumnSeparator {
     Text(#[serde(with = "as_text")] Vec<u8>),
-    Pattern(Expression),
+    Pattern(SerializableRegex),
 }
 
-/// A regular expression, which is written as its text.
+/// A regex that is serialized and compared as its source text.
 #[derive(Debug, Clone)]
-struct Expression(Regex);
+struct SerializableRegex(Regex);
 
-impl PartialEq for Expression {
+impl PartialEq for SerializableRegex {
     fn eq(&self, other: &Self) -> bool {
         self.0.as_str() == other.0.as_str()
     }
 }
 
-impl Serialize for Expression {
+impl Serialize for SerializableRegex {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         self.0.as_str().serialize(serializer)
     }
 }
 
-impl<'de> Deserialize<'de> for Expression {
+impl<'de> Deserialize<'de> for SerializableRegex {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
         Regex::new(&text).map(Self).map_err(serde::de::Error::custom)
     }
 }
 
-/// Meaning of double quotes around cells.
+/// How double quotes around cells are interpreted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Quotes {
-    /// Quotes are characters like others.
+pub(super) enum QuoteMode {
+    /// Quotes are ordinary characters.
     Plain,
-    /// Quotes that balance enclose a cell; others are characters. Holds the separator.
+    /// Balanced quotes enclose a cell, and unbalanced quotes are ordinary characters. Holds the separator.
     Balanced(u8),
-    /// Quotes enclose a cell, and have to balance. Holds the separator.
+    /// Balanced quotes enclose a cell, and unbalanced quotes are an error. Holds the separator.
     Strict(u8),
 }
 
-/// Reason why a text can't be the separator, and what to write instead.
+/// An invalid column separator, with a hint on how to fix it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NoSeparator {
-    pub problem: String,
+pub struct SeparatorError {
+    pub message: String,
     pub hint: String,
 }
 
-impl Columns {
-    /// Makes the rules that `--colsep`, `--csv` or both ask for. Without `--colsep` the separator is a comma.
-    pub fn typed(separator: Option<&[u8]>, is_csv: bool) -> Result<Self, NoSeparator> {
-        let separator = Separator::typed(separator.unwrap_or(b","))?;
+impl ColumnFormat {
+    /// Creates the format that `--colsep` and `--csv` specify. The separator defaults to a comma.
+    pub fn from_options(separator: Option<&[u8]>, is_csv: bool) -> Result<Self, SeparatorError> {
+        let separator = ColumnSeparator::parse(separator.unwrap_or(b","))?;
         let quotes = match &separator {
-            Separator::Text(text) => match text[..] {
-                [b'"' | b'\n' | b'\r'] if is_csv => return Err(no_csv()),
-                [byte] if is_csv => Quotes::Strict(byte),
-                [byte] if OF_SPREADSHEETS.contains(&byte) => Quotes::Balanced(byte),
-                _ if is_csv => return Err(no_csv()),
-                _ => Quotes::Plain,
+            ColumnSeparator::Text(text) => match text[..] {
+                [b'"' | b'\n' | b'\r'] if is_csv => return Err(csv_separator_error()),
+                [byte] if is_csv => QuoteMode::Strict(byte),
+                [byte] if SPREADSHEET_SEPARATORS.contains(&byte) => QuoteMode::Balanced(byte),
+                _ if is_csv => return Err(csv_separator_error()),
+                _ => QuoteMode::Plain,
             },
-            Separator::Pattern(_) if is_csv => return Err(no_csv()),
-            Separator::Pattern(_) => Quotes::Plain,
+            ColumnSeparator::Pattern(_) if is_csv => return Err(csv_separator_error()),
+            ColumnSeparator::Pattern(_) => QuoteMode::Plain,
         };
         Ok(Self { separator, quotes, trims: true })
     }
 
-    /// Makes the rules for a table whose separator wasn't given: tabs.
-    pub fn tabs() -> Self {
-        Self { separator: Separator::Text(b"\t".to_vec()), quotes: Quotes::Balanced(b'\t'), trims: false }
+    /// Creates the tab-separated format, which is the default if the user specified no separator.
+    pub fn tab_separated() -> Self {
+        Self { separator: ColumnSeparator::Text(b"\t".to_vec()), quotes: QuoteMode::Balanced(b'\t'), trims: false }
     }
 
-    /// Makes the rules for values that were typed after `:::`. Quotes that the shell has left are meant as characters, unless an option
-    /// said that values are tables.
-    pub(super) fn of_typed(self) -> Self {
-        if self.trims { self } else { Self { quotes: Quotes::Plain, ..self } }
+    /// Adapts the format to values that follow `:::` on the command line.
+    ///
+    /// The shell has already removed its own quotes, so any remaining quotes are literal. The exception is a format
+    /// from `--colsep` or `--csv`, which is the only kind that sets `trims`.
+    pub(super) fn for_command_line_values(self) -> Self {
+        if self.trims { self } else { Self { quotes: QuoteMode::Plain, ..self } }
     }
 
-    /// Makes rules that split at this very text and keep everything else as it is.
-    pub fn text(separator: Vec<u8>) -> Self {
-        Self { separator: Separator::Text(separator), quotes: Quotes::Plain, trims: false }
+    /// Creates a format that splits at a literal separator, with no quote handling or trimming.
+    pub fn literal(separator: Vec<u8>) -> Self {
+        Self { separator: ColumnSeparator::Text(separator), quotes: QuoteMode::Plain, trims: false }
     }
 
-    /// Splits a value into cells. Quotes are characters like others.
+    /// Splits a value into cells, treating quotes as ordinary characters.
     pub fn split(&self, value: &[u8]) -> Vec<Vec<u8>> {
         let mut cells = match &self.separator {
-            Separator::Text(text) => split_at_text(value, text),
-            Separator::Pattern(pattern) => split_at_pattern(value, &pattern.0),
+            ColumnSeparator::Text(text) => split_at_text(value, text),
+            ColumnSeparator::Pattern(regex) => split_at_regex(value, &regex.0),
         };
         if self.trims {
-            cells.iter_mut().for_each(trim);
+            cells.iter_mut().for_each(trim_in_place);
         }
         cells
     }
 }
 
-fn no_csv() -> NoSeparator {
-    let problem = "--csv requires a single-character column separator".to_owned();
-    NoSeparator { problem, hint: "use one character, as in --csv --colsep ';', or omit --csv".to_owned() }
+fn csv_separator_error() -> SeparatorError {
+    let message = "--csv requires a single-character column separator".to_owned();
+    SeparatorError { message, hint: "use one character, as in --csv --colsep ';', or omit --csv".to_owned() }
 }
 
-/// Takes blanks off both ends.
-pub(super) fn trim(cell: &mut Vec<u8>) {
+/// Removes leading and trailing ASCII whitespace.
+pub(super) fn trim_in_place(cell: &mut Vec<u8>) {
     cell.truncate(cell.trim_ascii_end().len());
     cell.drain(..cell.len() - cell.trim_ascii_start().len());
 }
@@ -130,91 +133,95 @@ pub(super) fn trim(cell: &mut Vec<u8>) {
 fn split_at_text(value: &[u8], separator: &[u8]) -> Vec<Vec<u8>> {
     let mut cells = Vec::new();
     let mut rest = value;
-    while let Some(at) = memchr::memmem::find(rest, separator) {
-        cells.push(rest[..at].to_vec());
-        rest = &rest[at + separator.len()..];
+    while let Some(index) = memchr::memmem::find(rest, separator) {
+        cells.push(rest[..index].to_vec());
+        rest = &rest[index + separator.len()..];
     }
     cells.push(rest.to_vec());
     cells
 }
 
-fn split_at_pattern(value: &[u8], pattern: &Regex) -> Vec<Vec<u8>> {
+fn split_at_regex(value: &[u8], regex: &Regex) -> Vec<Vec<u8>> {
     if let Ok(text) = std::str::from_utf8(value) {
-        return pattern.split(text).map(|cell| cell.as_bytes().to_vec()).collect();
+        return regex.split(text).map(|cell| cell.as_bytes().to_vec()).collect();
     }
-    // Each byte becomes the character of its number, and a byte again afterwards. So text that isn't UTF-8 is split too, and stays as it
-    // is.
+    // Decode a non-UTF-8 value as Latin-1, so that the regex can split it and its bytes survive the round trip.
     let text: String = value.iter().map(|byte| char::from(*byte)).collect();
-    let bytes = |cell: &str| cell.chars().map(|character| character as u8).collect();
-    pattern.split(&text).map(bytes).collect()
+    let to_bytes = |cell: &str| cell.chars().map(|character| character as u8).collect();
+    regex.split(&text).map(to_bytes).collect()
 }
 
-impl Separator {
-    fn typed(typed: &[u8]) -> Result<Self, NoSeparator> {
-        let Ok(text) = std::str::from_utf8(typed) else { return Ok(Self::Text(typed.to_vec())) };
+impl ColumnSeparator {
+    fn parse(input: &[u8]) -> Result<Self, SeparatorError> {
+        let Ok(text) = std::str::from_utf8(input) else { return Ok(Self::Text(input.to_vec())) };
         if text == "\\t" {
             return Ok(Self::Text(b"\t".to_vec()));
         }
-        if stands_for_itself(text) {
-            return Ok(Self::Text(typed.to_vec()));
+        if is_literal_separator(text) {
+            return Ok(Self::Text(input.to_vec()));
         }
-        if let [b'\\', sign] = typed
-            && sign.is_ascii_punctuation()
+        if let [b'\\', punctuation] = input
+            && punctuation.is_ascii_punctuation()
         {
-            return Ok(Self::Text(vec![*sign]));
+            return Ok(Self::Text(vec![*punctuation]));
         }
-        let refuse = |problem: &str, hint: String| {
-            let problem = format!("--colsep '{}' {problem}", crate::text::shorten(text));
-            Err(NoSeparator { problem, hint })
+        let reject = |reason: &str, hint: String| {
+            let message = format!("--colsep '{}' {reason}", crate::text::shorten(text));
+            Err(SeparatorError { message, hint })
         };
-        let as_text = format!("to match the text literally, use --colsep '{}'", regex_lite::escape(text));
+        let literal_hint = format!("to match the text literally, use --colsep '{}'", regex_lite::escape(text));
         match Regex::new(text) {
-            Err(error) => refuse(&format!("is not a valid regular expression: {error}"), as_text),
-            Ok(pattern) if pattern.is_match("") => {
-                refuse("matches the empty string", format!("use + instead of *; {as_text}"))
+            Err(error) => reject(&format!("is not a valid regular expression: {error}"), literal_hint),
+            Ok(regex) if regex.is_match("") => {
+                reject("matches the empty string", format!("use + instead of *; {literal_hint}"))
             }
-            Ok(pattern) if pattern.captures_len() > 1 => refuse(
+            Ok(regex) if regex.captures_len() > 1 => reject(
                 "contains a capture group, which would turn separators into columns",
-                format!("use (?:…) instead of (…); {as_text}"),
+                format!("use (?:…) instead of (…); {literal_hint}"),
             ),
-            Ok(pattern) => Ok(Self::Pattern(Expression(pattern))),
+            Ok(regex) => Ok(Self::Pattern(SerializableRegex(regex))),
         }
     }
 }
 
-/// True if a separator stands for the text that was typed. `|`, `.`, `||` and ` | ` do: as patterns they would split between all
-/// characters, or make all cells empty.
-fn stands_for_itself(text: &str) -> bool {
-    if !text.contains(|character| SIGNS.contains(character)) {
+/// Returns `true` if a separator should be matched literally rather than as a regex.
+///
+/// This includes `|`, `.`, `||` and ` | `. As regexes, they would split between all characters or make every cell
+/// empty.
+fn is_literal_separator(text: &str) -> bool {
+    if !text.contains(|character| REGEX_METACHARACTERS.contains(character)) {
         return true;
     }
-    let inner = text.trim_matches(' ');
-    let is_surrounded = text.starts_with(' ') == text.ends_with(' ');
-    let is_one_sign = inner.chars().all(|character| inner.starts_with(character)) && inner != r"\\";
-    if is_one_sign && is_surrounded {
+    let trimmed = text.trim_matches(' ');
+    let has_symmetric_padding = text.starts_with(' ') == text.ends_with(' ');
+    let is_one_repeated_char = trimmed.chars().all(|character| trimmed.starts_with(character)) && trimmed != r"\\";
+    if is_one_repeated_char && has_symmetric_padding {
         return true;
     }
     let mut alternatives: Vec<&str> = text.split('|').collect();
-    let count = alternatives.len();
+    let alternative_count = alternatives.len();
     titan_collections::sort(&mut alternatives);
     alternatives.dedup();
-    let says_nothing = alternatives.len() < count || alternatives.contains(&"");
-    says_nothing && !text.contains(|character| r"\([{*+?".contains(character))
+    let has_empty_or_duplicate_alternative = alternatives.len() < alternative_count || alternatives.contains(&"");
+    has_empty_or_duplicate_alternative && !text.contains(|character| r"\([{*+?".contains(character))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    const CSV: bool = true;
+    const NOT_CSV: bool = false;
+
     fn split(separator: &str, value: &str) -> String {
-        let columns = Columns::typed(Some(separator.as_bytes()), false).unwrap();
+        let columns = ColumnFormat::from_options(Some(separator.as_bytes()), NOT_CSV).unwrap();
         let cells = columns.split(value.as_bytes()).into_iter().map(|cell| String::from_utf8(cell).unwrap());
         cells.collect::<Vec<_>>().join("_")
     }
 
     #[test]
-    fn patterns_split_as_in_gnu_parallel() {
-        for (separator, value, cells) in [
+    fn regex_separators_match_gnu_parallel() {
+        for (separator, value, expected) in [
             (r"\s+", "a   b\tc", "a_b_c"),
             (r"\s+", " a b", "_a_b"),
             (" +", "a   b", "a_b"),
@@ -231,12 +238,12 @@ mod tests {
             ("[[:space:]]", "a b", "a_b"),
             (",", " a , b ", "a_b"),
         ] {
-            assert_eq!(split(separator, value), cells, "{separator} {value:?}");
+            assert_eq!(split(separator, value), expected, "{separator} {value:?}");
         }
     }
 
     #[test]
-    fn punctuation_that_says_nothing_as_a_pattern_is_itself() {
+    fn degenerate_regex_is_treated_as_literal() {
         for separator in
             ["|", "||", ".", "*", "+", "?", "^", "$", "(", "[", "\\", "::", "->", " | ", "~|~", "|#|", "**", " . "]
         {
@@ -245,23 +252,24 @@ mod tests {
     }
 
     #[test]
-    fn a_pattern_that_cant_separate_is_refused_with_what_to_write() {
-        let refused = |separator: &str, is_csv| Columns::typed(Some(separator.as_bytes()), is_csv).unwrap_err();
+    fn unusable_separator_is_rejected_with_hint() {
+        let parse_error =
+            |separator: &str, is_csv| ColumnFormat::from_options(Some(separator.as_bytes()), is_csv).unwrap_err();
         for (separator, hint) in [
             (r"\s*", "use + instead of *"),
             (" *", "use + instead of *"),
             ("[,;", r"--colsep '\[,;'"),
             ("(,|;)", "(?:…)"),
         ] {
-            assert!(refused(separator, false).hint.contains(hint), "{:?}", refused(separator, false));
+            assert!(parse_error(separator, NOT_CSV).hint.contains(hint), "{:?}", parse_error(separator, NOT_CSV));
         }
-        assert!(refused(r"\s+", true).hint.contains("--csv") && refused("::", true).hint.contains("--csv"));
+        assert!(parse_error(r"\s+", CSV).hint.contains("--csv") && parse_error("::", CSV).hint.contains("--csv"));
     }
 
     #[test]
-    fn other_bytes_than_utf8_are_split_and_stay() {
-        let columns = Columns::typed(Some(b"[ ,]+"), false).unwrap();
+    fn non_utf8_values_are_split_losslessly() {
+        let columns = ColumnFormat::from_options(Some(b"[ ,]+"), NOT_CSV).unwrap();
         assert_eq!(columns.split(b"\xe4, \xff b"), [&b"\xe4"[..], b"\xff", b"b"]);
-        assert_eq!(Columns::typed(Some(b"\xff"), false).unwrap().split(b"a\xffb"), [b"a", b"b"]);
+        assert_eq!(ColumnFormat::from_options(Some(b"\xff"), NOT_CSV).unwrap().split(b"a\xffb"), [b"a", b"b"]);
     }
 }

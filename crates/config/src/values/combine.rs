@@ -1,320 +1,347 @@
-//! Makes the values of each task from the sources. A single source is read as its values are needed, and may never end. Several sources
-//! are read whole, and multiplied or taken in step.
+//! Combines input sources into the values of each task.
+//!
+//! A single source is read lazily and may be infinite. Multiple sources are read into memory and combined as a
+//! Cartesian product, except that linked sources are zipped.
 
 use std::io::BufRead;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::Warn;
-use super::columns::Columns;
-use super::error::{MAX_HELD_VALUES, ValuesError};
-use super::header::Header;
-use super::lines::{End, Lines};
-use super::table::{Cutter, Table};
+use super::WarningHandler;
+use super::columns::ColumnFormat;
+use super::error::{MAX_BUFFERED_VALUES, ValuesError};
+use super::header::TableHeader;
+use super::lines::{LineReader, ValueDelimiter};
+use super::table::{CellSplitter, TableReader};
 
-/// Number of values that are read before anything begins, so that their problems are reported first.
-const MAX_AHEAD: usize = 256;
+/// Number of rows that are read before any task starts, so that errors in them are reported up front.
+const READ_AHEAD_ROWS: usize = 256;
 
-/// The values of one task, one for each source or column.
-pub type Values = Vec<Vec<u8>>;
+/// The values of one task or input row: one for each source or column.
+pub type ValueRow = Vec<Vec<u8>>;
 
-/// The values of one source, each with its columns.
-pub type Rows = Box<dyn Iterator<Item = Result<Values, ValuesError>> + Send>;
+/// A lazy sequence of rows.
+pub type ValueRows = Box<dyn Iterator<Item = Result<ValueRow, ValuesError>> + Send>;
 
-/// Rules for making values of lines.
+/// Options for parsing input sources into task values.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Reading {
-    /// Delimiter that ends a value.
-    pub end: End,
-    /// True if empty values are skipped.
+pub struct ValueReadOptions {
+    #[serde(rename = "end")]
+    pub delimiter: ValueDelimiter,
     pub skips_empty: bool,
-    /// Rules for cutting a value into columns; None: it isn't cut.
-    pub columns: Option<Columns>,
-    /// True if the first value names the columns.
+    /// How each value is split into columns, or `None` if values are not split.
+    pub columns: Option<ColumnFormat>,
+    /// Whether the first row holds the column names.
     pub has_header: bool,
-    /// Number of values for each task; 0 counts as 1.
-    pub at_once: usize,
-    /// True if all sources are taken in step.
+    /// Number of consecutive rows that are merged into one task. 0 is treated as 1.
+    #[serde(rename = "at_once")]
+    pub rows_per_task: usize,
+    /// Whether all sources are zipped instead of forming a Cartesian product.
     pub links_all: bool,
     #[serde(default)]
-    pub filter: Filter,
+    pub filter: RowFilter,
 }
 
-/// Changes to the rows of each source.
+/// Trimming and early termination, applied to the rows of each source.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Filter {
+pub struct RowFilter {
     /// Whether whitespace is removed from the start of each value.
     pub trims_start: bool,
     /// Whether whitespace is removed from the end of each value.
     pub trims_end: bool,
-    /// A value that ends its source.
+    /// Reading of a source stops at a row that consists of this value.
     pub end_marker: Option<String>,
 }
 
-impl Filter {
-    fn apply(self, rows: Rows) -> Rows {
+impl RowFilter {
+    fn apply(self, rows: ValueRows) -> ValueRows {
         let Self { trims_start, trims_end, end_marker } = self;
-        let is_end = move |row: &Values| end_marker.as_ref().is_some_and(|marker| *row == [marker.as_bytes()]);
+        let is_end_marker = move |row: &ValueRow| end_marker.as_ref().is_some_and(|marker| *row == [marker.as_bytes()]);
         let trim = move |value: Vec<u8>| {
             let value = if trims_start { value.trim_ascii_start() } else { &value };
             if trims_end { value.trim_ascii_end() } else { value }.to_vec()
         };
-        let rows = rows.take_while(move |row| !row.as_ref().is_ok_and(&is_end)).fuse();
+        let rows = rows.take_while(move |row| !row.as_ref().is_ok_and(&is_end_marker)).fuse();
         Box::new(rows.map(move |row| row.map(|values| values.into_iter().map(trim).collect())))
     }
 }
 
-/// One source, opened.
-pub enum Opened {
-    /// Values that are known.
-    Known(Vec<Vec<u8>>),
-    /// Lines that are still to be read; the name is for messages.
-    Lines {
+/// An input source that is ready to be read.
+pub enum OpenedSource {
+    /// Values that are already in memory.
+    Literal(Vec<Vec<u8>>),
+    /// A stream of delimited values. `name` identifies it in error messages.
+    Reader {
         name: String,
         reader: Box<dyn BufRead + Send>,
-        /// True if nobody has to be waited for.
+        /// Whether the source is a file, which can be read ahead without blocking on a writer.
         is_file: bool,
     },
 }
 
-/// The values of all tasks.
-pub struct Tasks {
-    /// Number of tasks, if it is known before they are taken.
-    pub total: Option<u64>,
-    /// Number of values of a task, if it is known.
-    pub width: Option<usize>,
-    /// The first rows of the sources, if these name columns.
-    pub headers: Vec<Header>,
-    /// Problem with the values that were read before anything begins. A name that no column has is reported before it, since that
-    /// message says more.
-    pub problem: Option<ValuesError>,
+/// The input values of all tasks of a job.
+pub struct TaskInputs {
+    /// Number of tasks, if it is known without consuming `values`.
+    pub task_count: Option<u64>,
+    /// Number of values per task, if known.
+    pub values_per_task: Option<usize>,
+    /// The header of each source, if the sources have headers.
+    pub headers: Vec<TableHeader>,
+    /// An error in the rows that were read ahead.
+    ///
+    /// It is stored rather than returned so that the caller can first report an unknown column name, which is the more
+    /// helpful error.
+    pub early_error: Option<ValuesError>,
     /// One item for each task.
-    pub values: Rows,
+    pub values: ValueRows,
 }
 
-/// An open source, with its header and number of values as far as they are known.
-struct Source {
-    header: Option<Header>,
-    total: Option<u64>,
+/// The parsed rows of one source, with its header and row count if they are known.
+struct RowSource {
+    header: Option<TableHeader>,
+    row_count: Option<u64>,
     is_file: bool,
-    rows: Rows,
+    rows: ValueRows,
 }
 
-/// Combines sources. Each comes with a flag that says if it is linked to the one before. Fails if a source can't be read,
-/// or if lengths that have to be equal aren't.
-pub fn combine(sources: Vec<(Opened, bool)>, reading: &Reading, warn: &Warn) -> Result<Tasks, ValuesError> {
-    match <[(Opened, bool); 1]>::try_from(sources) {
-        Ok([(source, _)]) => single(Source::open(source, reading, warn)?, reading),
-        Err(sources) => several(sources, reading, warn),
+/// Combines sources into task inputs. Each source is paired with a flag that links it to the previous source.
+///
+/// Fails if a source cannot be read, or if linked sources differ in length.
+pub fn combine(
+    sources: Vec<(OpenedSource, bool)>,
+    options: &ValueReadOptions,
+    warn: &WarningHandler,
+) -> Result<TaskInputs, ValuesError> {
+    match <[(OpenedSource, bool); 1]>::try_from(sources) {
+        Ok([(source, _)]) => from_single_source(RowSource::open(source, options, warn)?, options),
+        Err(sources) => from_multiple_sources(sources, options, warn),
     }
 }
 
-impl Source {
-    fn open(opened: Opened, reading: &Reading, warn: &Warn) -> Result<Self, ValuesError> {
-        let mut source = Self::open_unfiltered(opened, reading, warn)?;
-        if reading.filter != Filter::default() {
-            source.rows = reading.filter.clone().apply(source.rows);
-            if source.total.is_some() {
+impl RowSource {
+    fn open(input: OpenedSource, options: &ValueReadOptions, warn: &WarningHandler) -> Result<Self, ValuesError> {
+        let mut source = Self::open_unfiltered(input, options, warn)?;
+        if options.filter != RowFilter::default() {
+            source.rows = options.filter.clone().apply(source.rows);
+            if source.row_count.is_some() {
                 let rows: Vec<_> = source.rows.collect();
-                source.total = Some(rows.len() as u64);
+                source.row_count = Some(rows.len() as u64);
                 source.rows = Box::new(rows.into_iter());
             }
         }
         Ok(source)
     }
 
-    fn open_unfiltered(opened: Opened, reading: &Reading, warn: &Warn) -> Result<Self, ValuesError> {
-        match opened {
-            Opened::Known(values) => Self::known(values, reading),
-            Opened::Lines { name, reader, is_file } => {
-                let lines = Lines::new(name, reader, reading.end.clone(), Arc::clone(warn));
-                let (header, rows) = Self::lines(lines, reading)?;
-                Ok(Self { header, total: None, is_file, rows })
+    fn open_unfiltered(
+        input: OpenedSource,
+        options: &ValueReadOptions,
+        warn: &WarningHandler,
+    ) -> Result<Self, ValuesError> {
+        match input {
+            OpenedSource::Literal(values) => Self::from_literals(values, options),
+            OpenedSource::Reader { name, reader, is_file } => {
+                let lines = LineReader::new(name, reader, options.delimiter.clone(), Arc::clone(warn));
+                let (header, rows) = Self::read_lines(lines, options)?;
+                Ok(Self { header, row_count: None, is_file, rows })
             }
         }
     }
 
-    fn known(values: Vec<Vec<u8>>, reading: &Reading) -> Result<Self, ValuesError> {
-        let mut total = values.len() as u64;
-        let mut numbered = (1_u64..).zip(values);
-        let mut cutter = reading.columns.clone().map(Columns::of_typed).map(Cutter::new);
-        let mut cut = move |number: u64, value: Vec<u8>| match &mut cutter {
-            Some(cutter) => cutter.cut(&value).map_err(|source| ValuesError::Argument { number, source }),
+    fn from_literals(values: Vec<Vec<u8>>, options: &ValueReadOptions) -> Result<Self, ValuesError> {
+        let mut row_count = values.len() as u64;
+        let mut numbered_values = (1_u64..).zip(values);
+        let mut splitter = options.columns.clone().map(ColumnFormat::for_command_line_values).map(CellSplitter::new);
+        let mut split_row = move |number: u64, value: Vec<u8>| match &mut splitter {
+            Some(splitter) => splitter.split(&value).map_err(|source| ValuesError::Argument { number, source }),
             None => Ok(vec![value]),
         };
-        let first = if reading.has_header { numbered.next() } else { None };
-        let header = first.map(|(number, value)| {
-            total -= 1;
-            cut(number, value.clone()).map(|cells| Header::new("the values", number, &value, &cells))
+        let first_value = if options.has_header { numbered_values.next() } else { None };
+        let header = first_value.map(|(number, value)| {
+            row_count -= 1;
+            split_row(number, value.clone()).map(|cells| TableHeader::new("the values", number, &value, &cells))
         });
         let header = header.transpose()?;
-        let fitting = header.clone();
-        let rows = numbered.map(move |(number, value)| {
-            let mut cells = cut(number, value)?;
-            let fitted = fitting.as_ref().map_or(Ok(None), |header| header.fit(&mut cells));
-            fitted.map_err(|source| ValuesError::Argument { number, source }).map(|_| cells)
+        let row_header = header.clone();
+        let rows = numbered_values.map(move |(number, value)| {
+            let mut cells = split_row(number, value)?;
+            let fit_result = row_header.as_ref().map_or(Ok(None), |header| header.fit_row(&mut cells));
+            fit_result.map_err(|source| ValuesError::Argument { number, source }).map(|_| cells)
         });
-        Ok(Self { header, total: Some(total), is_file: false, rows: Box::new(rows) })
+        Ok(Self { header, row_count: Some(row_count), is_file: false, rows: Box::new(rows) })
     }
 
-    fn lines(lines: Lines, reading: &Reading) -> Result<(Option<Header>, Rows), ValuesError> {
-        let Some(columns) = reading.columns.clone() else {
-            let mut list = List { lines, skips_empty: reading.skips_empty, has_failed: false };
-            if reading.has_header {
+    fn read_lines(
+        lines: LineReader,
+        options: &ValueReadOptions,
+    ) -> Result<(Option<TableHeader>, ValueRows), ValuesError> {
+        let Some(columns) = options.columns.clone() else {
+            let mut list = ListReader { lines, skips_empty: options.skips_empty, has_failed: false };
+            if options.has_header {
                 list.next().transpose()?;
             }
             return Ok((None, Box::new(list)));
         };
-        let mut table = Table::new(lines, &reading.end, columns);
-        let header = if reading.has_header { table.header()? } else { None };
+        let mut table = TableReader::new(lines, &options.delimiter, columns);
+        let header = if options.has_header { table.read_header()? } else { None };
         Ok((header, Box::new(table)))
     }
 }
 
-fn single(source: Source, reading: &Reading) -> Result<Tasks, ValuesError> {
-    let Source { header, total, is_file, mut rows } = source;
-    let at_once = reading.at_once.max(1);
+fn from_single_source(source: RowSource, options: &ValueReadOptions) -> Result<TaskInputs, ValuesError> {
+    let RowSource { header, row_count, is_file, mut rows } = source;
+    let rows_per_task = options.rows_per_task.max(1);
     let mut width = header.as_ref().map(|header| header.names().len());
-    let mut problem = None;
-    if is_file || total.is_some() {
-        let mut ahead: Vec<_> = rows.by_ref().take(MAX_AHEAD).collect();
-        // The values before a bad line of a list can be run. The batch can be resumed when the line is mended.
-        let is_runnable = reading.columns.is_none() && ahead.first().is_some_and(Result::is_ok);
-        if let Some(bad) = ahead.iter().position(Result::is_err).filter(|_| !is_runnable) {
-            problem = ahead.swap_remove(bad).err();
-            ahead.clear();
+    let mut early_error = None;
+    if is_file || row_count.is_some() {
+        let mut first_rows: Vec<_> = rows.by_ref().take(READ_AHEAD_ROWS).collect();
+        // In a plain list, the values before an invalid line can still run. The user can then fix the line and resume
+        // the batch.
+        let can_run_partially = options.columns.is_none() && first_rows.first().is_some_and(Result::is_ok);
+        if let Some(error_index) = first_rows.iter().position(Result::is_err).filter(|_| !can_run_partially) {
+            early_error = first_rows.swap_remove(error_index).err();
+            first_rows.clear();
         }
-        width = width.or(ahead.iter().flatten().map(Vec::len).max());
-        rows = Box::new(ahead.into_iter().chain(rows));
+        width = width.or(first_rows.iter().flatten().map(Vec::len).max());
+        rows = Box::new(first_rows.into_iter().chain(rows));
     }
-    if reading.columns.is_none() {
+    if options.columns.is_none() {
         width = Some(1);
     }
-    Ok(Tasks {
-        total: total.map(|total| total.div_ceil(at_once as u64)),
-        width: width.map(|width| width * at_once),
+    Ok(TaskInputs {
+        task_count: row_count.map(|row_count| row_count.div_ceil(rows_per_task as u64)),
+        values_per_task: width.map(|width| width * rows_per_task),
         headers: header.into_iter().collect(),
-        problem,
-        values: Box::new(Chunks { rows, at_once }),
+        early_error,
+        values: Box::new(RowGroups { rows, rows_per_task }),
     })
 }
 
-fn several(sources: Vec<(Opened, bool)>, reading: &Reading, warn: &Warn) -> Result<Tasks, ValuesError> {
-    let mut groups: Vec<Vec<Vec<Values>>> = Vec::new();
+fn from_multiple_sources(
+    sources: Vec<(OpenedSource, bool)>,
+    options: &ValueReadOptions,
+    warn: &WarningHandler,
+) -> Result<TaskInputs, ValuesError> {
+    // Each group holds sources that are linked to each other, and each source is a list of rows.
+    let mut groups: Vec<Vec<Vec<ValueRow>>> = Vec::new();
     let mut headers = Vec::new();
     let mut width = 0;
-    let mut is_named = reading.has_header;
-    let mut problem = None;
-    for (place, (source, is_linked)) in sources.into_iter().enumerate() {
-        let Source { header, rows, .. } = Source::open(source, reading, warn)?;
-        let mut rows = read_whole(rows).unwrap_or_else(|error| {
-            problem.get_or_insert(error);
+    let mut all_have_headers = options.has_header;
+    let mut early_error = None;
+    for (index, (source, is_linked)) in sources.into_iter().enumerate() {
+        let RowSource { header, rows, .. } = RowSource::open(source, options, warn)?;
+        let mut rows = read_all(rows).unwrap_or_else(|error| {
+            early_error.get_or_insert(error);
             Vec::new()
         });
-        // All rows of a source get the same width, so that the columns of the next source always have the same numbers.
-        let columns = header.as_ref().map(|header| header.names().len());
-        let columns = columns.or(rows.iter().map(Vec::len).max()).unwrap_or(1);
-        rows.iter_mut().for_each(|row| row.resize(columns, Vec::new()));
-        width += columns;
-        is_named &= header.is_some();
+        // Pad all rows of a source to the same width, so that the columns of the next source have fixed positions.
+        let column_count = header.as_ref().map(|header| header.names().len());
+        let column_count = column_count.or(rows.iter().map(Vec::len).max()).unwrap_or(1);
+        rows.iter_mut().for_each(|row| row.resize(column_count, Vec::new()));
+        width += column_count;
+        all_have_headers &= header.is_some();
         headers.extend(header);
-        match groups.last_mut().filter(|_| place > 0 && (is_linked || reading.links_all)) {
+        match groups.last_mut().filter(|_| index > 0 && (is_linked || options.links_all)) {
             Some(group) => group.push(rows),
             None => groups.push(vec![rows]),
         }
     }
-    // If one header is missing, the places of the other names aren't known. Its source is empty then, and there is nothing to run.
-    headers.retain(|_| is_named);
+    // If a source has no header, the positions of the other columns are unknown, so drop all headers. That source is
+    // empty, so there are no tasks anyway.
+    headers.retain(|_| all_have_headers);
     let lengths = groups.iter().map(|group| linked_length(group)).collect::<Result<Vec<_>, _>>();
-    let lengths = if problem.is_some() { vec![0; groups.len()] } else { lengths? };
-    let total = lengths.iter().try_fold(1_u64, |total, length| total.checked_mul(*length as u64));
-    let total = total.ok_or(ValuesError::TooManyCombinations)?;
-    let at_once = reading.at_once.max(1) as u64;
-    let task = move |number: u64| combination(&groups, &lengths, number);
-    let values = (0..total.div_ceil(at_once))
-        .map(move |chunk| Ok((chunk * at_once..total.min((chunk + 1) * at_once)).flat_map(&task).collect()));
-    Ok(Tasks {
-        total: Some(total.div_ceil(at_once)),
-        width: Some(width * at_once as usize),
+    let lengths = if early_error.is_some() { vec![0; groups.len()] } else { lengths? };
+    let combination_count = lengths.iter().try_fold(1_u64, |product, length| product.checked_mul(*length as u64));
+    let combination_count = combination_count.ok_or(ValuesError::TooManyCombinations)?;
+    let rows_per_task = options.rows_per_task.max(1) as u64;
+    let nth_combination = move |index: u64| combination_at(&groups, &lengths, index);
+    let values = (0..combination_count.div_ceil(rows_per_task)).map(move |task_index| {
+        Ok((task_index * rows_per_task..combination_count.min((task_index + 1) * rows_per_task))
+            .flat_map(&nth_combination)
+            .collect())
+    });
+    Ok(TaskInputs {
+        task_count: Some(combination_count.div_ceil(rows_per_task)),
+        values_per_task: Some(width * rows_per_task as usize),
         headers,
-        problem,
+        early_error,
         values: Box::new(values),
     })
 }
 
-fn read_whole(rows: Rows) -> Result<Vec<Values>, ValuesError> {
+fn read_all(rows: ValueRows) -> Result<Vec<ValueRow>, ValuesError> {
     let mut values = Vec::new();
     for row in rows {
         values.push(row?);
-        if values.len() > MAX_HELD_VALUES {
+        if values.len() > MAX_BUFFERED_VALUES {
             return Err(ValuesError::TooManyValues);
         }
     }
     Ok(values)
 }
 
-fn linked_length(group: &[Vec<Values>]) -> Result<usize, ValuesError> {
-    let first = group[0].len();
-    match group.iter().find(|values| values.len() != first) {
-        None => Ok(first),
-        Some(other) => Err(ValuesError::UnequalLengths(first, other.len())),
+/// Returns the common length of a group of linked sources. Fails if their lengths differ.
+fn linked_length(group: &[Vec<ValueRow>]) -> Result<usize, ValuesError> {
+    let first_len = group[0].len();
+    match group.iter().find(|values| values.len() != first_len) {
+        None => Ok(first_len),
+        Some(other) => Err(ValuesError::UnequalLengths(first_len, other.len())),
     }
 }
 
 /// Returns the values of one combination. The last group varies fastest.
-fn combination(groups: &[Vec<Vec<Values>>], lengths: &[usize], number: u64) -> Values {
-    let mut left = number;
-    let mut places = vec![0; groups.len()];
-    for (place, length) in lengths.iter().enumerate().rev() {
-        places[place] = (left % *length as u64) as usize;
-        left /= *length as u64;
+fn combination_at(groups: &[Vec<Vec<ValueRow>>], lengths: &[usize], combination_index: u64) -> ValueRow {
+    let mut remainder = combination_index;
+    let mut row_indices = vec![0; groups.len()];
+    for (index, length) in lengths.iter().enumerate().rev() {
+        row_indices[index] = (remainder % *length as u64) as usize;
+        remainder /= *length as u64;
     }
     groups
         .iter()
-        .zip(places)
-        .flat_map(|(group, place)| group.iter().flat_map(move |rows| rows[place].clone()))
+        .zip(row_indices)
+        .flat_map(|(group, row_index)| group.iter().flat_map(move |rows| rows[row_index].clone()))
         .collect()
 }
 
-/// Groups of `at_once` rows; the last one may have fewer.
-struct Chunks {
-    rows: Rows,
-    at_once: usize,
+/// Merges every `rows_per_task` consecutive rows into one. The last group may be smaller.
+struct RowGroups {
+    rows: ValueRows,
+    rows_per_task: usize,
 }
 
-impl Iterator for Chunks {
-    type Item = Result<Values, ValuesError>;
+impl Iterator for RowGroups {
+    type Item = Result<ValueRow, ValuesError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let mut chunk = match self.rows.next()? {
+        let mut group = match self.rows.next()? {
             Ok(row) => row,
             Err(error) => return Some(Err(error)),
         };
-        for _ in 1..self.at_once {
+        for _ in 1..self.rows_per_task {
             match self.rows.next() {
-                Some(Ok(row)) => chunk.extend(row),
+                Some(Ok(row)) => group.extend(row),
                 Some(Err(error)) => return Some(Err(error)),
                 None => break,
             }
         }
-        Some(Ok(chunk))
+        Some(Ok(group))
     }
 }
 
-/// A list: each line is a value.
-struct List {
-    lines: Lines,
+/// Reads a plain list, in which each line is one value.
+struct ListReader {
+    lines: LineReader,
     skips_empty: bool,
     has_failed: bool,
 }
 
-impl Iterator for List {
-    type Item = Result<Values, ValuesError>;
+impl Iterator for ListReader {
+    type Item = Result<ValueRow, ValuesError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         while !self.has_failed {
-            match self.lines.read() {
+            match self.lines.next_value() {
                 Ok(Some(line)) if self.skips_empty && line.is_empty() => {}
                 Ok(line) => return line.map(|line| Ok(vec![line])),
                 Err(error) => {
@@ -333,135 +360,150 @@ mod tests {
 
     use super::*;
 
-    fn combine(sources: Vec<(Opened, bool)>, reading: &Reading) -> Result<Tasks, ValuesError> {
-        super::combine(sources, reading, &crate::values::silent())
+    const LINKED: bool = true;
+    const UNLINKED: bool = false;
+    const NOT_CSV: bool = false;
+
+    fn combine(sources: Vec<(OpenedSource, bool)>, options: &ValueReadOptions) -> Result<TaskInputs, ValuesError> {
+        super::combine(sources, options, &crate::values::ignore_warnings())
     }
 
-    fn reading() -> Reading {
-        let end = End::Newline;
-        Reading {
-            end,
+    fn list_options() -> ValueReadOptions {
+        ValueReadOptions {
+            delimiter: ValueDelimiter::Newline,
             skips_empty: false,
             columns: None,
             has_header: false,
-            at_once: 1,
+            rows_per_task: 1,
             links_all: false,
-            filter: Filter::default(),
+            filter: RowFilter::default(),
         }
     }
 
-    fn table() -> Reading {
-        Reading { end: End::Line, columns: Some(Columns::typed(None, false).unwrap()), ..reading() }
+    fn table_options() -> ValueReadOptions {
+        ValueReadOptions {
+            delimiter: ValueDelimiter::AnyLineEnding,
+            columns: Some(ColumnFormat::from_options(None, NOT_CSV).unwrap()),
+            ..list_options()
+        }
     }
 
-    fn known(values: &[&str]) -> Opened {
-        Opened::Known(values.iter().map(|value| value.as_bytes().to_vec()).collect())
+    fn literals(values: &[&str]) -> OpenedSource {
+        OpenedSource::Literal(values.iter().map(|value| value.as_bytes().to_vec()).collect())
     }
 
-    fn lines(text: &str) -> Opened {
+    fn file(text: &str) -> OpenedSource {
         let reader = Box::new(std::io::Cursor::new(text.as_bytes().to_vec()));
-        Opened::Lines { name: "f".to_owned(), reader, is_file: true }
+        OpenedSource::Reader { name: "f".to_owned(), reader, is_file: true }
     }
 
-    fn all(sources: Vec<(Opened, bool)>, reading: &Reading) -> Vec<String> {
-        let shown = |values: Values| String::from_utf8(values.join(&b' ')).unwrap();
-        combine(sources, reading).unwrap().values.map(|values| shown(values.unwrap())).collect()
+    fn task_values(sources: Vec<(OpenedSource, bool)>, options: &ValueReadOptions) -> Vec<String> {
+        let format_task = |values: ValueRow| String::from_utf8(values.join(&b' ')).unwrap();
+        combine(sources, options).unwrap().values.map(|values| format_task(values.unwrap())).collect()
     }
 
     #[test]
-    fn the_last_source_varies_fastest() {
-        let tasks = all(vec![(known(&["a", "b"]), false), (known(&["1", "2"]), false)], &reading());
+    fn last_source_varies_fastest() {
+        let tasks =
+            task_values(vec![(literals(&["a", "b"]), UNLINKED), (literals(&["1", "2"]), UNLINKED)], &list_options());
         assert_eq!(tasks, ["a 1", "a 2", "b 1", "b 2"]);
     }
 
     #[test]
-    fn linked_sources_go_in_step_and_have_one_length() {
-        let pair = |second: &[&str]| vec![(known(&["a", "b"]), false), (known(second), true)];
-        assert_eq!(all(pair(&["1", "2"]), &reading()), ["a 1", "b 2"]);
-        assert!(combine(pair(&["1"]), &reading()).is_err());
-        let all_linked = Reading { links_all: true, ..reading() };
-        assert_eq!(all(vec![(known(&["a"]), false), (known(&["1"]), false)], &all_linked), ["a 1"]);
+    fn linked_sources_are_zipped_and_need_equal_lengths() {
+        let pair = |second: &[&str]| vec![(literals(&["a", "b"]), UNLINKED), (literals(second), LINKED)];
+        assert_eq!(task_values(pair(&["1", "2"]), &list_options()), ["a 1", "b 2"]);
+        assert!(combine(pair(&["1"]), &list_options()).is_err());
+        let link_all = ValueReadOptions { links_all: true, ..list_options() };
+        assert_eq!(task_values(vec![(literals(&["a"]), UNLINKED), (literals(&["1"]), UNLINKED)], &link_all), ["a 1"]);
     }
 
     #[test]
-    fn a_line_is_a_value_and_the_last_needs_no_end() {
-        assert_eq!(all(vec![(lines("a\n\nb"), false)], &reading()), ["a", "", "b"]);
-        let skipping = Reading { skips_empty: true, ..reading() };
-        assert_eq!(all(vec![(lines("a\n\nb\n"), false)], &skipping), ["a", "b"]);
-        let nul = Reading { end: End::Text(vec![0]), ..reading() };
-        assert_eq!(all(vec![(lines("a\n\0b"), false)], &nul), ["a\n", "b"]);
+    fn list_is_split_at_delimiters() {
+        assert_eq!(task_values(vec![(file("a\n\nb"), UNLINKED)], &list_options()), ["a", "", "b"]);
+        let skip_empty = ValueReadOptions { skips_empty: true, ..list_options() };
+        assert_eq!(task_values(vec![(file("a\n\nb\n"), UNLINKED)], &skip_empty), ["a", "b"]);
+        let nul_delimited = ValueReadOptions { delimiter: ValueDelimiter::Text(vec![0]), ..list_options() };
+        assert_eq!(task_values(vec![(file("a\n\0b"), UNLINKED)], &nul_delimited), ["a\n", "b"]);
     }
 
     #[test]
-    fn each_source_is_trimmed_and_ends_at_the_marker() {
-        let filter = Filter { trims_start: false, trims_end: true, end_marker: Some("stop".to_owned()) };
-        let filtered = Reading { filter, ..reading() };
-        assert_eq!(all(vec![(lines(" a \nstop\nb"), false), (known(&["1", "stop"]), false)], &filtered), [" a 1"]);
-        assert_eq!(combine(vec![(known(&["1", "stop", "2"]), false)], &filtered).unwrap().total, Some(1));
+    fn filter_trims_values_and_stops_at_end_marker() {
+        let filter = RowFilter { trims_start: false, trims_end: true, end_marker: Some("stop".to_owned()) };
+        let options = ValueReadOptions { filter, ..list_options() };
+        assert_eq!(
+            task_values(vec![(file(" a \nstop\nb"), UNLINKED), (literals(&["1", "stop"]), UNLINKED)], &options),
+            [" a 1"]
+        );
+        assert_eq!(combine(vec![(literals(&["1", "stop", "2"]), UNLINKED)], &options).unwrap().task_count, Some(1));
     }
 
     #[test]
-    fn several_values_go_to_one_task() {
-        let two = Reading { at_once: 2, ..reading() };
-        assert_eq!(all(vec![(known(&["a", "b", "c"]), false)], &two), ["a b", "c"]);
-        let two = Reading { at_once: 2, ..table() };
-        let tasks = combine(vec![(lines("1,2\n3,4\n5,6\n"), false)], &two).unwrap();
-        assert_eq!((tasks.width, tasks.values.map(|values| values.unwrap().len()).sum()), (Some(4), 6_usize));
+    fn rows_per_task_groups_consecutive_rows() {
+        let two_per_task = ValueReadOptions { rows_per_task: 2, ..list_options() };
+        assert_eq!(task_values(vec![(literals(&["a", "b", "c"]), UNLINKED)], &two_per_task), ["a b", "c"]);
+        let two_per_task = ValueReadOptions { rows_per_task: 2, ..table_options() };
+        let tasks = combine(vec![(file("1,2\n3,4\n5,6\n"), UNLINKED)], &two_per_task).unwrap();
+        assert_eq!((tasks.values_per_task, tasks.values.map(|values| values.unwrap().len()).sum()), (Some(4), 6_usize));
     }
 
     #[test]
-    fn each_column_and_each_further_source_has_its_name_and_its_number() {
-        let table = Reading { has_header: true, ..table() };
-        let sources = || vec![(lines("x,y\n1,2\n3\n"), false), (known(&["seed", "7", "8"]), false)];
-        let tasks = combine(sources(), &table).unwrap();
-        let names: Vec<_> = tasks.headers.iter().flat_map(Header::names).cloned().collect();
-        assert_eq!((names.join(&b' '), tasks.width), (b"x y seed".to_vec(), Some(3)));
-        assert_eq!(all(sources(), &table), ["1 2 7", "1 2 8", "3  7", "3  8"]);
+    fn columns_are_named_and_numbered_across_sources() {
+        let options = ValueReadOptions { has_header: true, ..table_options() };
+        let sources = || vec![(file("x,y\n1,2\n3\n"), UNLINKED), (literals(&["seed", "7", "8"]), UNLINKED)];
+        let tasks = combine(sources(), &options).unwrap();
+        let names: Vec<_> = tasks.headers.iter().flat_map(TableHeader::names).cloned().collect();
+        assert_eq!((names.join(&b' '), tasks.values_per_task), (b"x y seed".to_vec(), Some(3)));
+        assert_eq!(task_values(sources(), &options), ["1 2 7", "1 2 8", "3  7", "3  8"]);
     }
 
     #[test]
-    fn rows_without_a_header_have_the_width_of_the_widest_that_is_known() {
-        let tasks = combine(vec![(lines("1\n2,3\n"), false)], &table()).unwrap();
-        assert_eq!((tasks.width, tasks.values.count()), (Some(2), 2));
-        assert_eq!(all(vec![(lines("1\n2,3\n"), false), (known(&["x"]), false)], &table()), ["1  x", "2 3 x"]);
+    fn width_without_header_is_that_of_widest_row() {
+        let tasks = combine(vec![(file("1\n2,3\n"), UNLINKED)], &table_options()).unwrap();
+        assert_eq!((tasks.values_per_task, tasks.values.count()), (Some(2), 2));
+        assert_eq!(
+            task_values(vec![(file("1\n2,3\n"), UNLINKED), (literals(&["x"]), UNLINKED)], &table_options()),
+            ["1  x", "2 3 x"]
+        );
     }
 
     #[test]
-    fn what_is_wrong_with_a_file_is_said_before_its_first_value_is_taken() {
+    fn file_errors_are_reported_before_first_task() {
         let text = format!("ok\n{}", "x".repeat(200 << 10));
-        for (sources, reading) in
-            [(vec![(lines(&text), false)], table()), (vec![(lines(&text), false), (known(&["a"]), true)], reading())]
-        {
-            let error = combine(sources, &reading).unwrap().problem.unwrap().to_string();
+        for (sources, options) in [
+            (vec![(file(&text), UNLINKED)], table_options()),
+            (vec![(file(&text), UNLINKED), (literals(&["a"]), LINKED)], list_options()),
+        ] {
+            let error = combine(sources, &options).unwrap().early_error.unwrap().to_string();
             assert!(error.starts_with("f, line 2: the value exceeds"), "{error}");
         }
     }
 
     #[test]
-    fn a_list_has_the_values_before_its_bad_line() {
-        let long = "x".repeat(200 << 10);
-        let tasks = combine(vec![(lines(&format!("ok\n{long}\nb")), false)], &reading()).unwrap();
+    fn list_yields_values_before_invalid_line() {
+        let long_value = "x".repeat(200 << 10);
+        let tasks = combine(vec![(file(&format!("ok\n{long_value}\nb")), UNLINKED)], &list_options()).unwrap();
         let values: Vec<_> = tasks.values.collect();
-        assert!(tasks.problem.is_none() && values[0].is_ok() && values[1].is_err() && values.len() == 2);
-        assert!(combine(vec![(lines(&long), false)], &reading()).unwrap().problem.is_some());
+        assert!(tasks.early_error.is_none() && values[0].is_ok() && values[1].is_err() && values.len() == 2);
+        assert!(combine(vec![(file(&long_value), UNLINKED)], &list_options()).unwrap().early_error.is_some());
     }
 
     proptest! {
         #[test]
-        fn a_product_is_what_nested_loops_make(lengths in proptest::collection::vec(0..4_usize, 2..4)) {
-            let source = |length: &usize| (0..*length).map(|number| number.to_string()).collect::<Vec<_>>();
+        fn cartesian_product_matches_nested_loops(lengths in proptest::collection::vec(0..4_usize, 2..4)) {
+            let make_values = |length: &usize| (0..*length).map(|number| number.to_string()).collect::<Vec<_>>();
             let mut expected = vec![Vec::new()];
             for length in &lengths {
-                expected = expected.iter().flat_map(|front: &Vec<String>| {
-                    source(length).into_iter().map(|value| [&front[..], &[value]].concat()).collect::<Vec<_>>()
+                expected = expected.iter().flat_map(|prefix: &Vec<String>| {
+                    make_values(length).into_iter().map(|value| [&prefix[..], &[value]].concat()).collect::<Vec<_>>()
                 }).collect();
             }
             let sources = lengths.iter().map(|length| {
-                let values = source(length);
-                (known(&values.iter().map(String::as_str).collect::<Vec<_>>()), false)
+                let values = make_values(length);
+                (literals(&values.iter().map(String::as_str).collect::<Vec<_>>()), UNLINKED)
             });
             let expected: Vec<String> = expected.iter().map(|values| values.join(" ")).collect();
-            prop_assert_eq!(all(sources.collect(), &reading()), expected);
+            prop_assert_eq!(task_values(sources.collect(), &list_options()), expected);
         }
     }
 }

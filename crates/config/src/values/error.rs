@@ -1,18 +1,18 @@
-//! Why values cannot be read.
+//! Errors from reading input values.
 
 use std::io;
 
 use crate::Diagnostic;
-use crate::text::counted;
+use crate::text::pluralize;
 
-/// Longest value, and longest line of a table, in bytes: an argument can't be longer.
+/// Maximum length of a value or table line, which is the maximum length of a command-line argument.
 pub(super) const MAX_VALUE_BYTES: usize = 128 << 10;
-/// Most values of a source that is combined with others: all of them are held in memory.
-pub(super) const MAX_HELD_VALUES: usize = 10_000_000;
-/// Hint for a table that a spreadsheet has saved in much of Europe.
-pub(super) const SEMICOLONS: &str = " (for semicolon-separated fields, use --colsep ';')";
+/// Maximum number of values in a source that is combined with others, because such sources are held in memory.
+pub(super) const MAX_BUFFERED_VALUES: usize = 10_000_000;
+/// Hint for semicolon-separated tables, which spreadsheets export in many European locales.
+pub(super) const SEMICOLON_HINT: &str = " (for semicolon-separated fields, use --colsep ';')";
 
-/// `name` is the printable name of a source.
+/// An error from reading or combining input sources. The `name` fields hold the display name of the source.
 #[derive(Debug, thiserror::Error)]
 pub enum ValuesError {
     #[error("{name}: {source}")]
@@ -33,7 +33,9 @@ pub enum ValuesError {
     Argument { number: u64, source: RowError },
     #[error("the input sources have too many combinations")]
     TooManyCombinations,
-    #[error("an input source has more than {MAX_HELD_VALUES} values, which is too many to combine with other sources")]
+    #[error(
+        "an input source has more than {MAX_BUFFERED_VALUES} values, which is too many to combine with other sources"
+    )]
     TooManyValues,
     #[error("linked input sources must have the same number of values, but one has {0} and another has {1}")]
     UnequalLengths(usize, usize),
@@ -41,7 +43,7 @@ pub enum ValuesError {
 
 impl Diagnostic for ValuesError {}
 
-/// What is wrong with one value or row.
+/// An error in a single value or row.
 #[derive(Debug, thiserror::Error)]
 pub enum RowError {
     #[error("the value exceeds the maximum argument length of {MAX_VALUE_BYTES} bytes")]
@@ -52,13 +54,13 @@ pub enum RowError {
     Nul,
     #[error(
         "unbalanced double quotes; with --csv, use \"\" for a literal quote inside a field{}",
-        if *has_semicolons { SEMICOLONS } else { "" }
+        if *has_semicolons { SEMICOLON_HINT } else { "" }
     )]
     UnbalancedQuotes { has_semicolons: bool },
     #[error(
         "the row has {}, but the header ('{header}') has {width}: put double quotes around fields that contain the \
          separator",
-        counted(*columns as u64, "column")
+        pluralize(*columns as u64, "column")
     )]
     TooWide { columns: usize, header: String, width: usize },
 }

@@ -1,62 +1,67 @@
-//! Names of columns, read from the first row. Finds words in braces that were meant as such a name but match none.
+//! Column names from the first row of a table, and diagnostics for placeholders that match no column.
 
 use super::RowError;
-use crate::suggest::nearest;
-use crate::text::{counted, shorten};
+use crate::suggest::closest_match;
+use crate::text::{pluralize, shorten};
 
-/// Characters in front of braces that belong to another syntax: `${x}`, `%{http_code}`, `@{u}`.
-const OF_OTHERS: &[u8] = b"$%@\\";
+/// Characters that mark the following braces as another tool's syntax, as in `${x}`, `%{http_code}` and `@{u}`.
+const FOREIGN_SYNTAX_PREFIXES: &[u8] = b"$%@\\";
 
 /// The first row of a source, which names the columns.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Header {
+pub struct TableHeader {
     names: Vec<Vec<u8>>,
-    /// The line as it was read, and its place, for messages.
+    /// The original line, shortened for error messages.
     line: String,
-    place: String,
+    /// A description of where the line is, such as "the first line of runs.csv".
+    location: String,
 }
 
-impl Header {
-    pub(super) fn new(source: &str, number: u64, line: &[u8], cells: &[Vec<u8>]) -> Self {
-        let names = cells.iter().map(|name| clean(name).to_vec()).collect();
-        let place =
-            if number == 1 { format!("the first line of {source}") } else { format!("line {number} of {source}") };
-        Self { names, line: shorten(&String::from_utf8_lossy(line)), place }
+impl TableHeader {
+    pub(super) fn new(source_name: &str, line_number: u64, line: &[u8], cells: &[Vec<u8>]) -> Self {
+        let names = cells.iter().map(|name| trim_name(name).to_vec()).collect();
+        let location = if line_number == 1 {
+            format!("the first line of {source_name}")
+        } else {
+            format!("line {line_number} of {source_name}")
+        };
+        Self { names, line: shorten(&String::from_utf8_lossy(line)), location }
     }
 
-    /// Makes the header of a file, for tests.
+    /// Creates a header from a comma-separated first line.
     #[cfg(test)]
-    pub(crate) fn of(source: &str, line: &str) -> Self {
+    pub(crate) fn from_csv_line(source_name: &str, line: &str) -> Self {
         let cells: Vec<_> = line.split(',').map(|name| name.as_bytes().to_vec()).collect();
-        Self::new(source, 1, line.as_bytes(), &cells)
+        Self::new(source_name, 1, line.as_bytes(), &cells)
     }
 
     pub fn names(&self) -> &[Vec<u8>] {
         &self.names
     }
 
-    /// Makes a row as wide as the header. Cells that are missing become empty, and a warning about them is returned. Empty
-    /// cells beyond the header are dropped. Other cells beyond it are refused: nobody knows which cell belongs to which
-    /// name.
-    pub(super) fn fit(&self, cells: &mut Vec<Vec<u8>>) -> Result<Option<String>, RowError> {
+    /// Resizes a row to the width of the header.
+    ///
+    /// Missing cells are filled with empty values, and a warning is returned. Extra cells are dropped if they are
+    /// empty. Otherwise they are an error, because it is unclear which cell belongs to which column.
+    pub(super) fn fit_row(&self, cells: &mut Vec<Vec<u8>>) -> Result<Option<String>, RowError> {
         let width = self.names.len();
-        let given = cells.len();
+        let column_count = cells.len();
         if cells.iter().skip(width).any(|cell| !cell.trim_ascii().is_empty()) {
-            return Err(RowError::TooWide { columns: given, header: self.line.clone(), width });
+            return Err(RowError::TooWide { columns: column_count, header: self.line.clone(), width });
         }
         cells.resize(width, Vec::new());
-        let problem = || {
+        let warning = || {
             format!(
                 "the row has {}, but the header has {width}, so Titan leaves the missing columns empty",
-                counted(given as u64, "column")
+                pluralize(column_count as u64, "column")
             )
         };
-        Ok((given < width).then(problem))
+        Ok((column_count < width).then(warning))
     }
 }
 
-/// Removes everything that files have around a name: a byte-order mark, blanks, quotes.
-fn clean(name: &[u8]) -> &[u8] {
+/// Strips a byte-order mark, surrounding whitespace and quotes from a column name.
+fn trim_name(name: &[u8]) -> &[u8] {
     let name = name.strip_prefix("\u{feff}".as_bytes()).unwrap_or(name).trim_ascii();
     match name {
         [b'"', inner @ .., b'"'] | [b'\'', inner @ .., b'\''] => inner.trim_ascii(),
@@ -64,79 +69,89 @@ fn clean(name: &[u8]) -> &[u8] {
     }
 }
 
-/// True if the text in braces was meant as a name, and is none of `names`. `{print $1}`, `{a..c}`, `${x}` and `{"a": 1}`
-/// weren't meant so.
-pub(crate) fn is_missed(before: Option<u8>, inner: &[u8], names: &[Vec<u8>]) -> bool {
-    let Ok(inner) = std::str::from_utf8(inner) else { return false };
-    if before.is_some_and(|before| OF_OTHERS.contains(&before)) {
+/// Returns `true` if `text`, which was found in braces and matches no column exactly, was probably meant as a column
+/// name.
+///
+/// Returns `false` for other uses of braces, such as `{print $1}`, `{a..c}`, `${x}` and `{"a": 1}`.
+pub(crate) fn looks_like_column_name(previous_byte: Option<u8>, text: &[u8], names: &[Vec<u8>]) -> bool {
+    let Ok(text) = std::str::from_utf8(text) else { return false };
+    if previous_byte.is_some_and(|previous_byte| FOREIGN_SYNTAX_PREFIXES.contains(&previous_byte)) {
         return false;
     }
-    let begins_a_name = |character: char| character.is_alphabetic() || character == '_';
-    let is_of_a_name = |character: char| character.is_alphanumeric() || "_-.".contains(character);
-    let is_word = inner.starts_with(begins_a_name) && inner.chars().all(is_of_a_name) && !inner.contains("..");
-    let folded = |name: &str| name.trim().to_lowercase().replace([' ', '-'], "_");
-    is_word || names.iter().any(|name| !name.is_empty() && folded(&String::from_utf8_lossy(name)) == folded(inner))
+    let is_name_start = |character: char| character.is_alphabetic() || character == '_';
+    let is_name_char = |character: char| character.is_alphanumeric() || "_-.".contains(character);
+    let is_identifier = text.starts_with(is_name_start) && text.chars().all(is_name_char) && !text.contains("..");
+    let normalize = |name: &str| name.trim().to_lowercase().replace([' ', '-'], "_");
+    is_identifier
+        || names.iter().any(|name| !name.is_empty() && normalize(&String::from_utf8_lossy(name)) == normalize(text))
 }
 
-/// Returns the message about a word that names no column.
-pub(crate) fn missed(word: &[u8], headers: &[Header]) -> String {
-    let word = String::from_utf8_lossy(word);
-    let names: Vec<_> = headers.iter().flat_map(Header::names).map(|name| String::from_utf8_lossy(name)).collect();
-    let near = nearest(&word, names.iter().map(|name| &**name));
-    let near = near.map(|near| format!(": did you mean {{{}}}?", shorten(near))).unwrap_or_default();
-    format!("unknown column '{}'{near}", shorten(&word))
+/// Formats the error message for an unknown column, suggesting a similar name if there is one.
+pub(crate) fn unknown_column_message(column: &[u8], headers: &[TableHeader]) -> String {
+    let column = String::from_utf8_lossy(column);
+    let names: Vec<_> = headers.iter().flat_map(TableHeader::names).map(|name| String::from_utf8_lossy(name)).collect();
+    let suggestion = closest_match(&column, names.iter().map(|name| &**name));
+    let suggestion =
+        suggestion.map(|suggestion| format!(": did you mean {{{}}}?", shorten(suggestion))).unwrap_or_default();
+    format!("unknown column '{}'{suggestion}", shorten(&column))
 }
 
-/// Returns the hint for such a word: the headers, and how to write braces that aren't a column's.
-pub(crate) fn explained(word: &[u8], headers: &[Header]) -> String {
-    let lines = headers.iter().map(|header| format!("{} is '{}'", header.place, header.line)).collect::<Vec<_>>();
-    let word = shorten(&String::from_utf8_lossy(word));
-    format!("{}{}; for literal braces, add spaces: {{ {word} }}", lines.join(", "), separator(headers))
+/// Formats the hint for an unknown column. It quotes the headers and explains how to write literal braces.
+pub(crate) fn unknown_column_hint(column: &[u8], headers: &[TableHeader]) -> String {
+    let descriptions =
+        headers.iter().map(|header| format!("{} is '{}'", header.location, header.line)).collect::<Vec<_>>();
+    let column = shorten(&String::from_utf8_lossy(column));
+    format!("{}{}; for literal braces, add spaces: {{ {column} }}", descriptions.join(", "), separator_hint(headers))
 }
 
-/// Guesses the separator that was meant, if a whole header line was read as one name.
-fn separator(headers: &[Header]) -> String {
-    let [Header { names, line, .. }] = headers else { return String::new() };
-    let others = [(';', "--colsep ';'"), ('\t', "--colsep '\\t'"), (',', "--colsep ,"), ('|', "--colsep '|'")];
-    let found = others.into_iter().find(|(other, _)| names.len() == 1 && line.replace("\\t", "\t").contains(*other));
-    found.map(|(_, option)| format!(" (use {option} to split it)")).unwrap_or_default()
+/// Suggests a `--colsep` option if the entire header line was read as a single column. Otherwise returns an empty
+/// string.
+fn separator_hint(headers: &[TableHeader]) -> String {
+    let [TableHeader { names, line, .. }] = headers else { return String::new() };
+    let candidates = [(';', "--colsep ';'"), ('\t', "--colsep '\\t'"), (',', "--colsep ,"), ('|', "--colsep '|'")];
+    let candidate = candidates
+        .into_iter()
+        .find(|(separator, _)| names.len() == 1 && line.replace("\\t", "\t").contains(*separator));
+    candidate.map(|(_, option)| format!(" (use {option} to split it)")).unwrap_or_default()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn header(line: &str) -> Header {
-        Header::of("t.csv", line)
+    fn header(line: &str) -> TableHeader {
+        TableHeader::from_csv_line("t.csv", line)
     }
 
     #[test]
-    fn names_are_without_what_files_have_around_them() {
+    fn names_are_stripped_of_bom_whitespace_and_quotes() {
         assert_eq!(header("\u{feff}id, \"size\" ,'out'\r").names(), [&b"id"[..], b"size", b"out"]);
     }
 
     #[test]
-    fn words_in_braces_are_names_and_other_braces_are_not() {
+    fn distinguishes_column_names_from_other_braced_text() {
         let names = [b"Sample ID".to_vec(), b"x".to_vec()];
-        for word in ["name", "Name", "out_file", "größe", "sample id", "sample_id", "X"] {
-            assert!(is_missed(None, word.as_bytes(), &names), "{word}");
+        for text in ["name", "Name", "out_file", "größe", "sample id", "sample_id", "X"] {
+            assert!(looks_like_column_name(None, text.as_bytes(), &names), "{text}");
         }
         for text in ["print $1", "1..3", "a..c", "a,b", "\"a\": 1", " print ", "", "2x", "x:-1"] {
-            assert!(!is_missed(None, text.as_bytes(), &names), "{text}");
+            assert!(!looks_like_column_name(None, text.as_bytes(), &names), "{text}");
         }
-        assert!(!is_missed(Some(b'$'), b"name", &names) && is_missed(Some(b'/'), b"name", &names));
+        assert!(
+            !looks_like_column_name(Some(b'$'), b"name", &names) && looks_like_column_name(Some(b'/'), b"name", &names)
+        );
     }
 
     #[test]
-    fn a_miss_is_told_with_what_was_read() {
-        assert_eq!(missed(b"name", &[header("x,Name")]), "unknown column 'name': did you mean {Name}?");
+    fn unknown_column_error_suggests_name_and_quotes_header() {
+        assert_eq!(unknown_column_message(b"name", &[header("x,Name")]), "unknown column 'name': did you mean {Name}?");
         assert!(
-            explained(b"id", &[header("id;rate")])
+            unknown_column_hint(b"id", &[header("id;rate")])
                 .starts_with("the first line of t.csv is 'id;rate' (use --colsep ';'")
         );
-        assert!(!explained(b"id", &[header("Runs of May,,")]).contains("--colsep"));
+        assert!(!unknown_column_hint(b"id", &[header("Runs of May,,")]).contains("--colsep"));
         assert!(
-            explained(b"id", &[header("Runs of May")])
+            unknown_column_hint(b"id", &[header("Runs of May")])
                 .starts_with("the first line of t.csv is 'Runs of May'; for literal braces")
         );
     }

@@ -1,4 +1,4 @@
-//! Reads values from a file or a pipe, one after the other. Each ends with a delimiter, and only the one that is read is in memory.
+//! Reads delimited values from a file or pipe. Only the current value is held in memory.
 
 use std::io::{self, BufRead, Read};
 
@@ -6,114 +6,123 @@ use memchr::{memchr, memchr2};
 use serde::{Deserialize, Serialize};
 
 use super::error::MAX_VALUE_BYTES;
-use super::{RowError, ValuesError, Warn};
+use super::{RowError, ValuesError, WarningHandler};
 use crate::as_text;
 
-/// Delimiter that ends a value.
+/// The delimiter that terminates each value.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum End {
-    /// A newline. A CR before it belongs to the value: values are bytes.
+pub enum ValueDelimiter {
+    /// LF only. Values are raw bytes, so a preceding CR is part of the value.
     Newline,
-    /// The end of a line on any system: LF, CR LF, or CR alone.
-    Line,
-    /// The given text.
+    /// LF, CRLF or a lone CR.
+    #[serde(rename = "line")]
+    AnyLineEnding,
+    /// An arbitrary byte sequence.
     Text(#[serde(with = "as_text")] Vec<u8>),
 }
 
-impl End {
-    /// Returns the byte after which a value may have ended. A list that was cut is checked by it alone.
+impl ValueDelimiter {
+    /// Returns the last byte of the delimiter. This byte alone is used to decide whether a truncated list ends with a
+    /// complete value.
     pub fn last_byte(&self) -> u8 {
         match self {
-            Self::Newline | Self::Line => b'\n',
+            Self::Newline | Self::AnyLineEnding => b'\n',
             Self::Text(text) => text.last().copied().unwrap_or(b'\n'),
         }
     }
 
-    /// Reads a delimiter as it was typed: characters, and escapes with a backslash as in C and printf. None: the text is neither.
-    pub fn typed(text: &str) -> Option<Self> {
-        Self::unescaped(text).filter(|end| !end.is_empty()).map(Self::Text)
+    /// Parses a user-supplied delimiter, which may contain C-style backslash escapes.
+    ///
+    /// Returns `None` if it is empty or contains an invalid escape.
+    pub fn parse(text: &str) -> Option<Self> {
+        Self::unescape(text).filter(|bytes| !bytes.is_empty()).map(Self::Text)
     }
 
     /// Replaces the escapes in a delimiter. Returns `None` if one is invalid.
-    pub fn unescaped(text: &str) -> Option<Vec<u8>> {
+    pub fn unescape(text: &str) -> Option<Vec<u8>> {
         let bytes = text.as_bytes();
         if bytes.len() == 1 {
             return Some(bytes.to_vec());
         }
-        let mut end = Vec::new();
+        let mut unescaped = Vec::new();
         let mut rest = bytes;
-        while let Some((first, after)) = rest.split_first() {
-            rest = after;
-            end.push(if *first == b'\\' { escaped(&mut rest)? } else { *first });
+        while let Some((first, tail)) = rest.split_first() {
+            rest = tail;
+            unescaped.push(if *first == b'\\' { parse_escape(&mut rest)? } else { *first });
         }
-        Some(end)
+        Some(unescaped)
     }
 }
 
-/// Reads an escape, takes it off the text, and returns its byte.
-fn escaped(rest: &mut &[u8]) -> Option<u8> {
-    let (first, after) = rest.split_first()?;
+/// Parses the escape sequence that follows a backslash, and advances `rest` past it.
+fn parse_escape(rest: &mut &[u8]) -> Option<u8> {
+    let (first, tail) = rest.split_first()?;
     let (byte, length) = match first {
         b'n' => (b'\n', 1),
         b'r' => (b'\r', 1),
         b't' => (b'\t', 1),
         b'\\' => (b'\\', 1),
-        b'x' => numbered(after, 16, 2).map(|(byte, digits)| (byte, digits + 1))?,
-        _ => numbered(rest, 8, 3)?,
+        b'x' => parse_byte_digits(tail, 16, 2).map(|(byte, digit_count)| (byte, digit_count + 1))?,
+        _ => parse_byte_digits(rest, 8, 3)?,
     };
     *rest = &rest[length..];
     Some(byte)
 }
 
-/// Reads the digits at the beginning, and returns the byte that they name and their number.
-fn numbered(text: &[u8], radix: u32, most: usize) -> Option<(u8, usize)> {
-    let digits = text.iter().take(most).take_while(|byte| char::from(**byte).is_digit(radix)).count();
-    let number = std::str::from_utf8(&text[..digits]).ok()?;
-    Some((u8::from_str_radix(number, radix).ok()?, digits))
+/// Parses up to `max_digits` leading digits as a byte. Returns the byte and the number of digits consumed.
+fn parse_byte_digits(text: &[u8], radix: u32, max_digits: usize) -> Option<(u8, usize)> {
+    let digit_count = text.iter().take(max_digits).take_while(|byte| char::from(**byte).is_digit(radix)).count();
+    let digits = std::str::from_utf8(&text[..digit_count]).ok()?;
+    Some((u8::from_str_radix(digits, radix).ok()?, digit_count))
 }
 
-/// Values that are read from a file or a pipe.
-pub(super) struct Lines {
-    warn: Warn,
+/// Reads and validates delimited values from a file or pipe.
+pub(super) struct LineReader {
+    warn: WarningHandler,
     pub(super) name: String,
     reader: Box<dyn BufRead + Send>,
-    end: End,
-    /// Number of the last value, from 1.
-    pub(super) number: u64,
-    /// The last line has ended with CR: an LF that follows belongs to that end.
+    delimiter: ValueDelimiter,
+    /// One-based number of the most recently read value.
+    pub(super) line_number: u64,
+    /// Whether the previous line ended in CR. If so, a following LF is part of the same line ending.
     is_after_cr: bool,
-    has_warned: bool,
+    has_warned_crlf: bool,
 }
 
-impl Lines {
-    pub(super) fn new(name: String, reader: Box<dyn BufRead + Send>, end: End, warn: Warn) -> Self {
-        Self { warn, name, reader, end, number: 0, is_after_cr: false, has_warned: false }
+impl LineReader {
+    pub(super) fn new(
+        name: String,
+        reader: Box<dyn BufRead + Send>,
+        delimiter: ValueDelimiter,
+        warn: WarningHandler,
+    ) -> Self {
+        Self { warn, name, reader, delimiter, line_number: 0, is_after_cr: false, has_warned_crlf: false }
     }
 
-    pub(super) fn error(&self, number: u64, source: RowError) -> ValuesError {
-        ValuesError::Line { name: self.name.clone(), number, source }
+    pub(super) fn error_at(&self, line_number: u64, source: RowError) -> ValuesError {
+        ValuesError::Line { name: self.name.clone(), number: line_number, source }
     }
 
-    pub(super) fn warn(&self, number: u64, warning: &str) {
-        (self.warn)(&format!("{}, line {number}: {warning}", self.name));
+    pub(super) fn warn_at(&self, line_number: u64, warning: &str) {
+        (self.warn)(&format!("{}, line {line_number}: {warning}", self.name));
     }
 
-    /// The next value without its end; None at the end of the source.
-    pub(super) fn read(&mut self) -> Result<Option<Vec<u8>>, ValuesError> {
-        self.number += 1;
-        let read = match &self.end {
-            End::Line => self.read_line(),
-            End::Newline => read_until(&mut self.reader, b"\n"),
-            End::Text(end) => read_until(&mut self.reader, end),
+    /// Returns the next value without its delimiter, or `None` at the end of the input.
+    pub(super) fn next_value(&mut self) -> Result<Option<Vec<u8>>, ValuesError> {
+        self.line_number += 1;
+        let result = match &self.delimiter {
+            ValueDelimiter::AnyLineEnding => self.read_line(),
+            ValueDelimiter::Newline => read_until(&mut self.reader, b"\n"),
+            ValueDelimiter::Text(delimiter) => read_until(&mut self.reader, delimiter),
         };
-        let read = read.map_err(|source| ValuesError::Read { name: self.name.clone(), source })?;
-        let Some((value, has_ended)) = read else { return Ok(None) };
-        self.check(&value, has_ended)?;
+        let result = result.map_err(|source| ValuesError::Read { name: self.name.clone(), source })?;
+        let Some((value, is_terminated)) = result else { return Ok(None) };
+        self.validate(&value, is_terminated)?;
         Ok(Some(value))
     }
 
-    /// A line, and whether it has ended there.
+    /// Reads up to the next LF, CRLF or CR. Returns the line, and whether a line ending terminated it.
     fn read_line(&mut self) -> io::Result<Option<(Vec<u8>, bool)>> {
         let mut line = Vec::new();
         loop {
@@ -128,72 +137,78 @@ impl Lines {
             if buffer.is_empty() || line.len() > MAX_VALUE_BYTES {
                 return Ok((!line.is_empty()).then_some((line, false)));
             }
-            let end = memchr2(b'\n', b'\r', buffer);
-            line.extend_from_slice(&buffer[..end.unwrap_or(buffer.len())]);
-            self.is_after_cr = end.is_some_and(|end| buffer[end] == b'\r');
-            let taken = end.map_or(buffer.len(), |end| end + 1);
-            self.reader.consume(taken);
-            if end.is_some() {
+            let line_end = memchr2(b'\n', b'\r', buffer);
+            line.extend_from_slice(&buffer[..line_end.unwrap_or(buffer.len())]);
+            self.is_after_cr = line_end.is_some_and(|line_end| buffer[line_end] == b'\r');
+            let consumed_bytes = line_end.map_or(buffer.len(), |line_end| line_end + 1);
+            self.reader.consume(consumed_bytes);
+            if line_end.is_some() {
                 return Ok(Some((line, true)));
             }
         }
     }
 
-    /// Refuses values that no task could be given, before the task runs.
-    fn check(&mut self, value: &[u8], has_ended: bool) -> Result<(), ValuesError> {
-        let starts_with = |signature: &[u8]| self.number == 1 && value.starts_with(signature);
-        if let Some((_, decompressor)) = COMPRESSED.iter().find(|(signature, _)| starts_with(signature)) {
+    /// Rejects a value that cannot be passed to a task, or that indicates an unsupported input format.
+    fn validate(&mut self, value: &[u8], is_terminated: bool) -> Result<(), ValuesError> {
+        let starts_with = |signature: &[u8]| self.line_number == 1 && value.starts_with(signature);
+        if let Some((_, decompressor)) = COMPRESSION_SIGNATURES.iter().find(|(signature, _)| starts_with(signature)) {
             return Err(ValuesError::Compressed { name: self.name.clone(), decompressor });
         }
         if starts_with(b"PK\x03\x04") {
             return Err(ValuesError::Zip { name: self.name.clone() });
         }
         if memchr(0, value).is_some() {
-            return Err(self.zeros(value, has_ended));
+            return Err(self.diagnose_nul(value, is_terminated));
         }
-        let is_list = self.end == End::Newline;
-        if is_list && !has_ended && self.number == 1 && memchr(b'\r', value).is_some_and(|at| at + 1 < value.len()) {
+        let is_list = self.delimiter == ValueDelimiter::Newline;
+        if is_list
+            && !is_terminated
+            && self.line_number == 1
+            && memchr(b'\r', value).is_some_and(|index| index + 1 < value.len())
+        {
             return Err(ValuesError::CrLineEndings { name: self.name.clone() });
         }
         if value.len() > MAX_VALUE_BYTES {
-            return Err(self.error(self.number, RowError::TooLong));
+            return Err(self.error_at(self.line_number, RowError::TooLong));
         }
-        if is_list && value.last() == Some(&b'\r') && !self.has_warned {
-            self.has_warned = true;
-            let what = "the line ends in CRLF, so the value ends in a carriage return; to remove it, use -d '\\r\\n'";
-            self.warn(self.number, what);
+        if is_list && value.last() == Some(&b'\r') && !self.has_warned_crlf {
+            self.has_warned_crlf = true;
+            let warning =
+                "the line ends in CRLF, so the value ends in a carriage return; to remove it, use -d '\\r\\n'";
+            self.warn_at(self.line_number, warning);
         }
         Ok(())
     }
 
-    /// Explains a NUL, which no argument can hold: either NUL ends the values, or half of the bytes are NUL since a character has
-    /// two.
-    fn zeros(&self, value: &[u8], has_ended: bool) -> ValuesError {
-        let zeros = value.iter().filter(|byte| **byte == 0).count();
-        // Values of one letter that end with NUL look the same, but have no line that ends.
-        if !has_ended || value.len() < 2 || zeros * 2 + 1 < value.len() {
-            return self.error(self.number, RowError::Nul);
+    /// Returns the error for a value that contains NUL, which no argument can hold.
+    ///
+    /// Either the input is NUL-delimited, or it is UTF-16, in which every other byte of ASCII text is NUL.
+    fn diagnose_nul(&self, value: &[u8], is_terminated: bool) -> ValuesError {
+        let nul_count = value.iter().filter(|byte| **byte == 0).count();
+        // NUL-delimited one-letter values look like UTF-16 too, but they are not followed by a line ending.
+        if !is_terminated || value.len() < 2 || nul_count * 2 + 1 < value.len() {
+            return self.error_at(self.line_number, RowError::Nul);
         }
         ValuesError::Utf16 { name: self.name.clone(), encoding: if value[0] == 0 { "UTF-16BE" } else { "UTF-16LE" } }
     }
 }
 
-/// Signatures of compressed files, and the programs that decompress them.
-const COMPRESSED: [(&[u8], &str); 3] =
+/// Magic bytes of compressed files, and the programs that decompress them.
+const COMPRESSION_SIGNATURES: [(&[u8], &str); 3] =
     [(b"\x1f\x8b", "zcat"), (b"\x28\xb5\x2f\xfd", "zstdcat"), (b"\xfd7zXZ", "xzcat")];
 
-/// Reads a value, and says if its end was there.
-fn read_until(reader: &mut impl BufRead, end: &[u8]) -> io::Result<Option<(Vec<u8>, bool)>> {
+/// Reads up to the next `delimiter`. Returns the value, and whether the delimiter terminated it.
+fn read_until(reader: &mut impl BufRead, delimiter: &[u8]) -> io::Result<Option<(Vec<u8>, bool)>> {
     let mut value = Vec::new();
-    let last = *end.last().expect("an end has a character");
+    let last_byte = *delimiter.last().expect("delimiter is not empty");
     loop {
-        let room = (MAX_VALUE_BYTES + end.len()).saturating_sub(value.len());
-        let length = Read::take(&mut *reader, room as u64).read_until(last, &mut value)?;
-        if value.ends_with(end) {
-            value.truncate(value.len() - end.len());
+        let remaining_bytes = (MAX_VALUE_BYTES + delimiter.len()).saturating_sub(value.len());
+        let bytes_read = Read::take(&mut *reader, remaining_bytes as u64).read_until(last_byte, &mut value)?;
+        if value.ends_with(delimiter) {
+            value.truncate(value.len() - delimiter.len());
             return Ok(Some((value, true)));
         }
-        if length == 0 {
+        if bytes_read == 0 {
             return Ok((!value.is_empty()).then_some((value, false)));
         }
     }
@@ -203,60 +218,68 @@ fn read_until(reader: &mut impl BufRead, end: &[u8]) -> io::Result<Option<(Vec<u
 mod tests {
     use super::*;
 
-    fn lines(text: &[u8], end: End) -> Lines {
-        Lines::new("f".to_owned(), Box::new(io::Cursor::new(text.to_vec())), end, crate::values::silent())
+    fn reader(text: &[u8], delimiter: ValueDelimiter) -> LineReader {
+        LineReader::new(
+            "f".to_owned(),
+            Box::new(io::Cursor::new(text.to_vec())),
+            delimiter,
+            crate::values::ignore_warnings(),
+        )
     }
 
-    fn all(text: &str, end: End) -> Vec<String> {
-        let mut lines = lines(text.as_bytes(), end);
-        std::iter::from_fn(|| lines.read().unwrap()).map(|value| String::from_utf8(value).unwrap()).collect()
+    fn read_all(text: &str, delimiter: ValueDelimiter) -> Vec<String> {
+        let mut reader = reader(text.as_bytes(), delimiter);
+        std::iter::from_fn(|| reader.next_value().unwrap()).map(|value| String::from_utf8(value).unwrap()).collect()
     }
 
     #[test]
-    fn lines_end_as_on_any_system() {
+    fn accepts_lf_crlf_and_cr_line_endings() {
         for text in ["a\nb\n\nc", "a\r\nb\r\n\r\nc\r\n", "a\rb\r\rc\r", "a\rb\r\n\nc"] {
-            assert_eq!(all(text, End::Line), ["a", "b", "", "c"], "{text:?}");
+            assert_eq!(read_all(text, ValueDelimiter::AnyLineEnding), ["a", "b", "", "c"], "{text:?}");
         }
     }
 
     #[test]
-    fn an_end_has_any_number_of_characters() {
-        let end = |text| End::typed(text).unwrap();
-        assert_eq!(all("a\r\nb\nc\r\n", end("\\r\\n")), ["a", "b\nc"]);
-        assert_eq!(all("a--b-c--", end("--")), ["a", "b-c"]);
-        assert_eq!(all("a,b\n", end(",")), ["a", "b\n"]);
-        assert_eq!(all("aébéc", end("é")), ["a", "b", "c"]);
-        for (typed, bytes) in [("\\0", &b"\0"[..]), ("\\", b"\\"), ("\\x1e", b"\x1e"), ("\\011\\\\", b"\t\\")] {
-            assert_eq!(end(typed), End::Text(bytes.to_vec()), "{typed}");
+    fn delimiter_supports_multiple_characters_and_escapes() {
+        let delimiter = |text| ValueDelimiter::parse(text).unwrap();
+        assert_eq!(read_all("a\r\nb\nc\r\n", delimiter("\\r\\n")), ["a", "b\nc"]);
+        assert_eq!(read_all("a--b-c--", delimiter("--")), ["a", "b-c"]);
+        assert_eq!(read_all("a,b\n", delimiter(",")), ["a", "b\n"]);
+        assert_eq!(read_all("aébéc", delimiter("é")), ["a", "b", "c"]);
+        for (input, bytes) in [("\\0", &b"\0"[..]), ("\\", b"\\"), ("\\x1e", b"\x1e"), ("\\011\\\\", b"\t\\")] {
+            assert_eq!(delimiter(input), ValueDelimiter::Text(bytes.to_vec()), "{input}");
         }
-        for typed in ["", "\\q", "\\x", "a\\", "\\777"] {
-            assert_eq!(End::typed(typed), None, "{typed}");
+        for input in ["", "\\q", "\\x", "a\\", "\\777"] {
+            assert_eq!(ValueDelimiter::parse(input), None, "{input}");
         }
     }
 
     #[test]
-    fn what_isnt_text_of_lines_is_called_by_its_name() {
-        let first = |text: &[u8]| lines(text, End::Newline).read().unwrap_err().to_string();
-        let wide = |text: &str, unit: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(unit).collect::<Vec<u8>>();
-        assert!(first(&wide("ab\r\n", u16::to_le_bytes)).contains("UTF-16LE"));
-        assert!(first(&wide("ab\n", u16::to_be_bytes)).contains("UTF-16BE"));
-        assert!(first(b"one\0two\0").contains("use -0") && first(b"a\0b\0").contains("use -0"));
-        assert!(first(b"a\rb\rc\r").contains("-d '\\r'"));
-        assert!(first("a\r".repeat(MAX_VALUE_BYTES).as_bytes()).contains("-d '\\r'"));
-        // A CR in a value of a list is part of it.
-        assert_eq!(all("a\rb\nc", End::Newline), ["a\rb", "c"]);
-        assert_eq!(all("a\0b", End::Text(vec![0])), ["a", "b"]);
+    fn diagnoses_utf16_nul_and_cr_input() {
+        let first_error = |text: &[u8]| reader(text, ValueDelimiter::Newline).next_value().unwrap_err().to_string();
+        let encode_utf16 =
+            |text: &str, to_bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(to_bytes).collect::<Vec<u8>>();
+        assert!(first_error(&encode_utf16("ab\r\n", u16::to_le_bytes)).contains("UTF-16LE"));
+        assert!(first_error(&encode_utf16("ab\n", u16::to_be_bytes)).contains("UTF-16BE"));
+        assert!(first_error(b"one\0two\0").contains("use -0") && first_error(b"a\0b\0").contains("use -0"));
+        assert!(first_error(b"a\rb\rc\r").contains("-d '\\r'"));
+        assert!(first_error("a\r".repeat(MAX_VALUE_BYTES).as_bytes()).contains("-d '\\r'"));
+        // In a newline-delimited list, a CR is part of the value.
+        assert_eq!(read_all("a\rb\nc", ValueDelimiter::Newline), ["a\rb", "c"]);
+        assert_eq!(read_all("a\0b", ValueDelimiter::Text(vec![0])), ["a", "b"]);
     }
 
     #[test]
-    fn a_value_may_be_as_long_as_an_argument() {
-        for end in [End::Newline, End::Line, End::Text(b"\r\n".to_vec())] {
-            let longest = "x".repeat(MAX_VALUE_BYTES);
-            let ended = format!("{longest}{}", if end == End::Newline { "\n" } else { "\r\n" });
-            assert_eq!(all(&ended, end.clone()), [&longest[..]]);
+    fn value_length_is_limited_to_max_argument_length() {
+        for delimiter in
+            [ValueDelimiter::Newline, ValueDelimiter::AnyLineEnding, ValueDelimiter::Text(b"\r\n".to_vec())]
+        {
+            let longest_value = "x".repeat(MAX_VALUE_BYTES);
+            let line = format!("{longest_value}{}", if delimiter == ValueDelimiter::Newline { "\n" } else { "\r\n" });
+            assert_eq!(read_all(&line, delimiter.clone()), [&longest_value[..]]);
             assert!(
-                lines(format!("{longest}x").as_bytes(), end)
-                    .read()
+                reader(format!("{longest_value}x").as_bytes(), delimiter)
+                    .next_value()
                     .unwrap_err()
                     .to_string()
                     .contains("exceeds the maximum argument length")

@@ -1,11 +1,12 @@
-//! Makes the values of tasks from lists and tables.
+//! Reads the input values of tasks from lists and tables, and splits input streams into chunks.
 //!
 //! # Layout
-//! - [`combine`]: makes the values of each task from the sources.
-//! - [`lines`], `table`: read a file or a pipe, one value or one row after the other.
-//! - [`columns`], `quoted`, [`header`]: split a row into cells, and name them.
-//! - [`split`], [`records`]: divide a stream into chunks of whole records.
-//! - `error`: why values cannot be read.
+//! - [`combine`]: combines the input sources into the values of each task.
+//! - [`lines`], `table`: read a file or pipe incrementally, by value or by row.
+//! - [`columns`], `quoted`: split a row into cells.
+//! - [`header`]: column names.
+//! - [`split`], [`records`]: split a byte stream into chunks of complete records.
+//! - `error`: errors from reading values.
 
 pub mod columns;
 pub mod combine;
@@ -21,11 +22,11 @@ use std::sync::Arc;
 
 pub use error::{RowError, ValuesError};
 
-/// Receives warnings about a list, a line each.
-pub type Warn = Arc<dyn Fn(&str) + Send + Sync>;
+/// A callback that receives single-line warnings about the input.
+pub type WarningHandler = Arc<dyn Fn(&str) + Send + Sync>;
 
-/// Receives warnings and drops them.
+/// Returns a handler that discards all warnings.
 #[cfg(test)]
-fn silent() -> Warn {
+fn ignore_warnings() -> WarningHandler {
     Arc::new(|_: &str| ())
 }

@@ -1,105 +1,113 @@
-//! Reads rows with cells in double quotes, as spreadsheets write them. They are read line by line, since such a cell may hold the ends of
-//! lines.
+//! Parses rows with double-quoted cells, as spreadsheets export them.
+//!
+//! A quoted cell may contain line breaks, so the parser accepts a row one line at a time.
 
 use csv_core::{ReadFieldResult, Reader, ReaderBuilder, Terminator};
 
-use super::columns::trim;
+use super::columns::trim_in_place;
 
-/// State of a row after a line was added.
+/// The result of adding a line to a row.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Step {
-    /// The row is complete. Holds its cells.
-    Whole(Vec<Vec<u8>>),
-    /// A cell goes on in the next line.
-    Open,
-    /// The quotes don't enclose cells.
+pub(super) enum RowParseResult {
+    /// The row is complete and consists of these cells.
+    Complete(Vec<Vec<u8>>),
+    /// A quoted cell continues on the next line.
+    Incomplete,
+    /// The row has quotes that do not enclose an entire cell.
     Unbalanced,
 }
 
-/// The row that is being read.
-pub(super) struct QuotedRow {
+/// An incremental parser for a row that may span multiple lines.
+pub(super) struct QuotedRowParser {
     reader: Reader,
-    /// True if blanks around cells without quotes are removed.
+    /// Whether whitespace around unquoted cells is removed.
     trims: bool,
     cells: Vec<Vec<u8>>,
-    /// The content of the cell that is being read, and room after it.
-    cell: Vec<u8>,
+    /// Output buffer for the current cell. Only the first `cell_bytes` bytes are valid.
+    cell_buffer: Vec<u8>,
     cell_bytes: usize,
-    /// Beginning of the cell that is being read; None if there is none.
-    begun: Option<Begun>,
+    /// The cell that is being parsed, or `None` between cells.
+    current_cell: Option<PartialCell>,
 }
 
-struct Begun {
+struct PartialCell {
     is_quoted: bool,
-    /// Bytes of the text that the cell took so far, the quotes included.
+    /// Number of input bytes consumed for the cell so far, including quotes.
     raw_bytes: usize,
 }
 
-impl QuotedRow {
+impl QuotedRowParser {
     pub(super) fn new(separator: u8, trims: bool) -> Self {
         let reader = ReaderBuilder::new().delimiter(separator).terminator(Terminator::Any(b'\n')).build();
-        Self { reader, trims, cells: Vec::new(), cell: Vec::new(), cell_bytes: 0, begun: None }
+        Self { reader, trims, cells: Vec::new(), cell_buffer: Vec::new(), cell_bytes: 0, current_cell: None }
     }
 
-    /// Adds a line without its end. After anything but [`Step::Open`] the next line begins a row.
-    pub(super) fn add(&mut self, mut line: Vec<u8>) -> Step {
+    /// Adds a line, which must not include its line ending. Unless the result is [`RowParseResult::Incomplete`], the
+    /// next line starts a new row.
+    pub(super) fn push_line(&mut self, mut line: Vec<u8>) -> RowParseResult {
         line.push(b'\n');
-        let step = self.read(&line);
-        if step != Step::Open {
-            self.forget();
+        let result = self.parse_line(&line);
+        if result != RowParseResult::Incomplete {
+            self.reset();
         }
-        step
+        result
     }
 
-    /// Gives up the row.
-    pub(super) fn forget(&mut self) {
+    /// Discards the partially parsed row.
+    pub(super) fn reset(&mut self) {
         self.reader.reset();
         self.cells.clear();
         self.cell_bytes = 0;
-        self.begun = None;
+        self.current_cell = None;
     }
 
-    fn read(&mut self, line: &[u8]) -> Step {
-        // Room for all that a line holds, and one byte more: after filling a buffer the reader doesn't know that it was enough.
-        self.cell.resize(self.cell_bytes + line.len() + 1, 0);
-        let mut at = 0;
-        while at < line.len() {
-            let begun = self.begun.get_or_insert_with(|| {
-                let blanks = line[at..].iter().take_while(|byte| **byte == b' ').count();
-                let is_quoted = line.get(at + blanks) == Some(&b'"');
-                at += if is_quoted { blanks } else { 0 };
-                Begun { is_quoted, raw_bytes: 0 }
+    fn parse_line(&mut self, line: &[u8]) -> RowParseResult {
+        // Allocate one byte more than the line can produce. If the buffer were filled exactly, `csv_core` would report
+        // it as too small.
+        self.cell_buffer.resize(self.cell_bytes + line.len() + 1, 0);
+        let mut offset = 0;
+        while offset < line.len() {
+            let current_cell = self.current_cell.get_or_insert_with(|| {
+                let leading_spaces = line[offset..].iter().take_while(|byte| **byte == b' ').count();
+                let is_quoted = line.get(offset + leading_spaces) == Some(&b'"');
+                offset += if is_quoted { leading_spaces } else { 0 };
+                PartialCell { is_quoted, raw_bytes: 0 }
             });
-            let (result, taken, written) = self.reader.read_field(&line[at..], &mut self.cell[self.cell_bytes..]);
-            at += taken;
-            begun.raw_bytes += taken;
-            self.cell_bytes += written;
+            let (result, bytes_read, bytes_written) =
+                self.reader.read_field(&line[offset..], &mut self.cell_buffer[self.cell_bytes..]);
+            offset += bytes_read;
+            current_cell.raw_bytes += bytes_read;
+            self.cell_bytes += bytes_written;
             let ReadFieldResult::Field { record_end } = result else { continue };
-            if !self.end_cell(&line[..at - 1]) || (record_end && at < line.len()) {
-                return Step::Unbalanced;
+            if !self.finish_cell(&line[..offset - 1]) || (record_end && offset < line.len()) {
+                return RowParseResult::Unbalanced;
             }
             if record_end {
-                return Step::Whole(std::mem::take(&mut self.cells));
+                return RowParseResult::Complete(std::mem::take(&mut self.cells));
             }
         }
-        Step::Open
+        RowParseResult::Incomplete
     }
 
-    /// Takes the cell that ends where `line` does. Returns false if there is more in it than quotes and the text between them.
-    fn end_cell(&mut self, line: &[u8]) -> bool {
-        let Some(Begun { is_quoted, raw_bytes }) = self.begun.take() else { return false };
-        let mut cell = self.cell[..std::mem::take(&mut self.cell_bytes)].to_vec();
+    /// Completes the current cell, which extends to the end of `line`. Returns `false` if a quoted cell has text
+    /// outside its quotes.
+    fn finish_cell(&mut self, line: &[u8]) -> bool {
+        let Some(PartialCell { is_quoted, raw_bytes }) = self.current_cell.take() else { return false };
+        let mut cell = self.cell_buffer[..std::mem::take(&mut self.cell_bytes)].to_vec();
         if is_quoted {
-            // Blanks between the quote and the separator are no part of the cell.
-            let closed = line.trim_ascii_end();
-            let blanks = line.len() - closed.len();
-            cell.truncate(cell.len().saturating_sub(blanks));
-            let quotes = cell.iter().filter(|byte| **byte == b'"').count();
-            if closed.last() != Some(&b'"') || raw_bytes != 1 + 1 + cell.len() + quotes + 1 + blanks {
+            // Whitespace between the closing quote and the separator is not part of the cell.
+            let trimmed_line = line.trim_ascii_end();
+            let trailing_spaces = line.len() - trimmed_line.len();
+            cell.truncate(cell.len().saturating_sub(trailing_spaces));
+            let quote_count = cell.iter().filter(|byte| **byte == b'"').count();
+            // A well-formed cell consists of two enclosing quotes, the content with each quote doubled, the trailing
+            // whitespace and the separator.
+            if trimmed_line.last() != Some(&b'"') || raw_bytes != 1 + 1 + cell.len() + quote_count + 1 + trailing_spaces
+            {
                 return false;
             }
         } else if self.trims {
-            trim(&mut cell);
+            trim_in_place(&mut cell);
         }
         self.cells.push(cell);
         true
@@ -110,36 +118,38 @@ impl QuotedRow {
 mod tests {
     use super::*;
 
-    fn step(lines: &[&str]) -> Step {
-        let mut row = QuotedRow::new(b',', true);
-        let (last, before) = lines.split_last().unwrap();
-        for line in before {
-            assert_eq!(row.add(line.as_bytes().to_vec()), Step::Open, "{line}");
+    const TRIM_CELLS: bool = true;
+
+    fn parse_lines(lines: &[&str]) -> RowParseResult {
+        let mut parser = QuotedRowParser::new(b',', TRIM_CELLS);
+        let (last_line, earlier_lines) = lines.split_last().unwrap();
+        for line in earlier_lines {
+            assert_eq!(parser.push_line(line.as_bytes().to_vec()), RowParseResult::Incomplete, "{line}");
         }
-        row.add(last.as_bytes().to_vec())
+        parser.push_line(last_line.as_bytes().to_vec())
     }
 
-    fn whole(cells: &[&str]) -> Step {
-        Step::Whole(cells.iter().map(|cell| cell.as_bytes().to_vec()).collect())
-    }
-
-    #[test]
-    fn quotes_hold_a_cell_together() {
-        assert_eq!(step(&[r#""Smith, John",a.dat"#]), whole(&["Smith, John", "a.dat"]));
-        assert_eq!(step(&[r#"1, "2 ""x4"" plank" , 3 ,"""#]), whole(&["1", r#"2 "x4" plank"#, "3", ""]));
-        assert_eq!(step(&[r#""first"#, "", r#"last", " b ""#]), whole(&["first\n\nlast", " b "]));
-        assert_eq!(step(&[r#"12" pipe,3"#]), whole(&[r#"12" pipe"#, "3"]));
+    fn complete(cells: &[&str]) -> RowParseResult {
+        RowParseResult::Complete(cells.iter().map(|cell| cell.as_bytes().to_vec()).collect())
     }
 
     #[test]
-    fn quotes_that_are_characters_are_told_from_those_of_a_cell() {
-        assert_eq!(step(&[r#""a" or "b",c"#]), Step::Unbalanced);
-        assert_eq!(step(&[r#""a"b,c"#]), Step::Unbalanced);
-        assert_eq!(step(&[r#""a,b"#]), Step::Open);
-        // After a row that was given up the next one is read as if it were the first.
-        let mut row = QuotedRow::new(b',', true);
-        assert_eq!(row.add(b"x,\"a,b".to_vec()), Step::Open);
-        row.forget();
-        assert_eq!(row.add(b"1,2".to_vec()), whole(&["1", "2"]));
+    fn quoted_cells_may_contain_separators_and_newlines() {
+        assert_eq!(parse_lines(&[r#""Smith, John",a.dat"#]), complete(&["Smith, John", "a.dat"]));
+        assert_eq!(parse_lines(&[r#"1, "2 ""x4"" plank" , 3 ,"""#]), complete(&["1", r#"2 "x4" plank"#, "3", ""]));
+        assert_eq!(parse_lines(&[r#""first"#, "", r#"last", " b ""#]), complete(&["first\n\nlast", " b "]));
+        assert_eq!(parse_lines(&[r#"12" pipe,3"#]), complete(&[r#"12" pipe"#, "3"]));
+    }
+
+    #[test]
+    fn detects_unbalanced_and_unclosed_quotes() {
+        assert_eq!(parse_lines(&[r#""a" or "b",c"#]), RowParseResult::Unbalanced);
+        assert_eq!(parse_lines(&[r#""a"b,c"#]), RowParseResult::Unbalanced);
+        assert_eq!(parse_lines(&[r#""a,b"#]), RowParseResult::Incomplete);
+        // After a reset, the discarded row does not affect the next one.
+        let mut parser = QuotedRowParser::new(b',', TRIM_CELLS);
+        assert_eq!(parser.push_line(b"x,\"a,b".to_vec()), RowParseResult::Incomplete);
+        parser.reset();
+        assert_eq!(parser.push_line(b"1,2".to_vec()), complete(&["1", "2"]));
     }
 }

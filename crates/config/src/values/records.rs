@@ -1,4 +1,4 @@
-//! Finds where the records of a byte stream end. It holds one buffer, however long the records are.
+//! Finds record boundaries in a byte stream. Memory use does not depend on the length of the records.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -9,21 +9,22 @@ use serde::{Deserialize, Serialize};
 use crate::as_text;
 use crate::units::human_size;
 
-/// Maximum distance that is searched for the end of a record.
+/// Maximum number of bytes to search for the end of a record.
 pub const MAX_RECORD_BYTES: u64 = 256 << 20;
-const READ_BYTES: usize = 256 << 10;
-/// Size of the first read after a skip, where the next boundary is usually near.
-const FIRST_READ_BYTES: usize = 4 << 10;
+const MAX_READ_BYTES: usize = 256 << 10;
+/// Size of the first read after a skip. It is small because the next boundary is usually close.
+const POST_SKIP_READ_BYTES: usize = 4 << 10;
 const MIN_READ_BYTES: usize = 64;
-/// Number of bytes at the start of a stream that are needed again when splitting resumes.
-pub const MAX_DETECTED_BYTES: usize = 64 << 10;
-const UTF8_MARK: &[u8] = b"\xef\xbb\xbf";
+/// Maximum number of leading bytes that are scanned to detect the CSV separator. Resuming a split needs these bytes
+/// again.
+pub const SEPARATOR_DETECTION_BYTES: usize = 64 << 10;
+const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
 
 /// How records are delimited.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Records {
-    /// A record ends between `end` and `start`. If both are empty, each byte is a record.
+pub enum RecordFormat {
+    /// A boundary lies between `end` and a directly following `start`. If both are empty, each byte is a record.
     Delimited {
         #[serde(with = "as_text")]
         end: Vec<u8>,
@@ -32,29 +33,29 @@ pub enum Records {
     },
     /// A record ends at a line ending outside double quotes. A quote is special only at the start of a field.
     Csv {
-        /// `None`: detected from the first row.
+        /// The field separator, or `None` to detect it from the first row.
         separator: Option<u8>,
     },
 }
 
 /// A stream that can skip bytes without copying them.
-pub trait Skip: Read {
-    /// Skips `bytes`, or the rest of the stream if that is less. Returns the number skipped.
+pub trait SkipRead: Read {
+    /// Skips `bytes` bytes, or to the end of the stream if that comes first. Returns the number of bytes skipped.
     fn skip(&mut self, bytes: u64) -> io::Result<u64>;
 }
 
 /// Reads a stream from one record boundary to the next.
-pub(super) struct Scanner<R> {
+pub(super) struct RecordScanner<R> {
     input: R,
     buffer: Vec<u8>,
     /// Offset of the buffer in the stream.
     buffer_offset: u64,
-    /// Position in the buffer up to which it has been scanned.
-    scanned: usize,
-    read_bytes: usize,
+    /// Index of the first unscanned byte in the buffer.
+    scan_position: usize,
+    next_read_bytes: usize,
 }
 
-impl Records {
+impl RecordFormat {
     pub fn lines() -> Self {
         Self::Delimited { end: b"\n".to_vec(), start: Vec::new() }
     }
@@ -63,7 +64,8 @@ impl Records {
         Self::Csv { separator }
     }
 
-    /// Returns how many bytes before a boundary identify it. `None` if that depends on the whole stream.
+    /// Returns the number of bytes before a boundary that are needed to recognize it, or `None` if the stream must be
+    /// scanned from its start.
     pub(super) fn context_bytes(&self) -> Option<u64> {
         match self {
             Self::Delimited { end, .. } => Some(end.len() as u64),
@@ -72,7 +74,7 @@ impl Records {
     }
 }
 
-impl Skip for File {
+impl SkipRead for File {
     fn skip(&mut self, bytes: u64) -> io::Result<u64> {
         let position = self.stream_position()?;
         let bytes = bytes.min(self.metadata()?.len().saturating_sub(position));
@@ -80,19 +82,19 @@ impl Skip for File {
     }
 }
 
-impl<S: Skip + ?Sized> Skip for Box<S> {
+impl<S: SkipRead + ?Sized> SkipRead for Box<S> {
     fn skip(&mut self, bytes: u64) -> io::Result<u64> {
         (**self).skip(bytes)
     }
 }
 
-impl<R: Skip> Scanner<R> {
+impl<R: SkipRead> RecordScanner<R> {
     pub(super) fn new(input: R) -> Self {
-        Self { input, buffer: Vec::new(), buffer_offset: 0, scanned: 0, read_bytes: MIN_READ_BYTES }
+        Self { input, buffer: Vec::new(), buffer_offset: 0, scan_position: 0, next_read_bytes: MIN_READ_BYTES }
     }
 
     pub(super) fn offset(&self) -> u64 {
-        self.buffer_offset + self.scanned as u64
+        self.buffer_offset + self.scan_position as u64
     }
 
     /// Returns the next `bytes` bytes without consuming them, or fewer at the end of the stream.
@@ -101,16 +103,18 @@ impl<R: Skip> Scanner<R> {
         Ok(&self.unscanned()[..bytes.min(self.unscanned().len())])
     }
 
-    /// Returns the usual CSV separator that the next row has most often outside quotes. A comma wins a tie.
+    /// Returns whichever of `,`, `;`, tab and `|` occurs most often outside quotes in the next row. A comma wins a tie.
     pub(super) fn detect_separator(&mut self) -> io::Result<u8> {
         let mut counts = [(b'|', 0), (b'\t', 0), (b';', 0), (b',', 0)];
         let mut is_quoted = false;
-        for at in 0..MAX_DETECTED_BYTES {
-            match self.peek(at + 1)?.get(at) {
+        for index in 0..SEPARATOR_DETECTION_BYTES {
+            match self.peek(index + 1)?.get(index) {
                 Some(b'"') => is_quoted = !is_quoted,
                 Some(_) if is_quoted => {}
                 None | Some(b'\n' | b'\r') => break,
-                Some(byte) => counts.iter_mut().filter(|(separator, _)| separator == byte).for_each(|it| it.1 += 1),
+                Some(byte) => {
+                    counts.iter_mut().filter(|(separator, _)| separator == byte).for_each(|entry| entry.1 += 1);
+                }
             }
         }
         Ok(counts.into_iter().max_by_key(|(_, count)| *count).map_or(b',', |(separator, _)| separator))
@@ -120,88 +124,88 @@ impl<R: Skip> Scanner<R> {
     pub(super) fn skip_to(&mut self, offset: u64) -> io::Result<()> {
         let buffer_end = self.buffer_offset + self.buffer.len() as u64;
         if offset <= buffer_end {
-            self.scanned = (offset.max(self.offset()) - self.buffer_offset) as usize;
+            self.scan_position = (offset.max(self.offset()) - self.buffer_offset) as usize;
             return Ok(());
         }
         self.buffer_offset = buffer_end + self.input.skip(offset - buffer_end)?;
         self.buffer.clear();
-        self.scanned = 0;
-        self.read_bytes = FIRST_READ_BYTES;
+        self.scan_position = 0;
+        self.next_read_bytes = POST_SKIP_READ_BYTES;
         Ok(())
     }
 
-    /// Moves to the first boundary at or after `min_offset`. Returns false at the end of the stream.
-    pub(super) fn next_boundary(&mut self, records: &Records, min_offset: u64) -> io::Result<bool> {
-        match records {
-            Records::Delimited { end, start } => self.next_delimiter(end, start, min_offset),
-            Records::Csv { separator } => self.next_row(separator.unwrap_or(b',')),
+    /// Moves to the first boundary at or after `min_offset`. Returns `false` at the end of the stream.
+    pub(super) fn next_boundary(&mut self, format: &RecordFormat, min_offset: u64) -> io::Result<bool> {
+        match format {
+            RecordFormat::Delimited { end, start } => self.next_delimiter(end, start, min_offset),
+            RecordFormat::Csv { separator } => self.next_row(separator.unwrap_or(b',')),
         }
     }
 
     fn next_delimiter(&mut self, end: &[u8], start: &[u8], min_offset: u64) -> io::Result<bool> {
-        let from = self.offset();
+        let record_offset = self.offset();
         self.skip_to(min_offset.saturating_sub(end.len() as u64))?;
         if end.is_empty() && start.is_empty() {
             return Ok(self.offset() >= min_offset);
         }
-        let joined;
+        let concatenated;
         let delimiter = if start.is_empty() {
             end
         } else {
-            joined = [end, start].concat();
-            &joined
+            concatenated = [end, start].concat();
+            &concatenated
         };
         loop {
-            let found = match delimiter {
+            let match_index = match delimiter {
                 [byte] => memchr(*byte, self.unscanned()),
                 _ => memmem::find(self.unscanned(), delimiter),
             };
-            if let Some(at) = found {
-                self.scanned += at + end.len();
+            if let Some(index) = match_index {
+                self.scan_position += index + end.len();
                 return Ok(true);
             }
             // A delimiter may straddle two reads.
-            self.scanned = self.scanned.max(self.buffer.len().saturating_sub(delimiter.len() - 1));
-            if self.offset() - from > MAX_RECORD_BYTES {
-                return Err(too_long(from, "check --recend and --recstart"));
+            self.scan_position = self.scan_position.max(self.buffer.len().saturating_sub(delimiter.len() - 1));
+            if self.offset() - record_offset > MAX_RECORD_BYTES {
+                return Err(record_too_long_error(record_offset, "check --recend and --recstart"));
             }
             if !self.fill()? {
-                self.scanned = self.buffer.len();
+                self.scan_position = self.buffer.len();
                 return Ok(false);
             }
         }
     }
 
     fn next_row(&mut self, separator: u8) -> io::Result<bool> {
-        let from = self.offset();
-        if from == 0 && self.peek(1)? == &UTF8_MARK[..1] && self.peek(UTF8_MARK.len())? == UTF8_MARK {
-            self.scanned += UTF8_MARK.len();
+        let row_offset = self.offset();
+        if row_offset == 0 && self.peek(1)? == &UTF8_BOM[..1] && self.peek(UTF8_BOM.len())? == UTF8_BOM {
+            self.scan_position += UTF8_BOM.len();
         }
         let mut is_field_start = true;
         loop {
             let text = self.unscanned();
-            let found = memchr3(b'"', b'\n', b'\r', text);
-            let before = &text[..found.unwrap_or(text.len())];
-            if let Some(last) = before.iter().rfind(|byte| **byte != b' ' || separator == b' ') {
+            let match_index = memchr3(b'"', b'\n', b'\r', text);
+            let preceding_text = &text[..match_index.unwrap_or(text.len())];
+            if let Some(last) = preceding_text.iter().rfind(|byte| **byte != b' ' || separator == b' ') {
                 is_field_start = *last == separator;
             }
-            let Some(at) = found else {
-                self.scanned = self.buffer.len();
-                self.check_row_length(from)?;
+            let Some(index) = match_index else {
+                self.scan_position = self.buffer.len();
+                self.check_row_length(row_offset)?;
                 if self.fill()? {
                     continue;
                 }
                 return Ok(false);
             };
-            let byte = text[at];
-            self.scanned += at + 1;
+            let byte = text[index];
+            self.scan_position += index + 1;
             match byte {
                 b'"' if is_field_start => {
-                    self.close_quote(from)?;
+                    self.skip_past_quote(row_offset)?;
                     // A doubled quote continues the field.
                     is_field_start = self.peek(1)? == b"\"";
                 }
-                b'"' => self.check_row_length(from)?,
+                b'"' => self.check_row_length(row_offset)?,
                 b'\r' if self.peek(1)? == b"\n" => {}
                 _ => return Ok(true),
             }
@@ -209,14 +213,14 @@ impl<R: Skip> Scanner<R> {
     }
 
     /// Moves past the next double quote.
-    fn close_quote(&mut self, row_offset: u64) -> io::Result<()> {
+    fn skip_past_quote(&mut self, row_offset: u64) -> io::Result<()> {
         loop {
             self.check_row_length(row_offset)?;
-            if let Some(at) = memchr(b'"', self.unscanned()) {
-                self.scanned += at + 1;
+            if let Some(index) = memchr(b'"', self.unscanned()) {
+                self.scan_position += index + 1;
                 return Ok(());
             }
-            self.scanned = self.buffer.len();
+            self.scan_position = self.buffer.len();
             if !self.fill()? {
                 return Err(io::Error::other(format!("the CSV row at byte {row_offset} has an unclosed quote")));
             }
@@ -226,34 +230,34 @@ impl<R: Skip> Scanner<R> {
     fn check_row_length(&self, row_offset: u64) -> io::Result<()> {
         match self.offset() - row_offset {
             ..=MAX_RECORD_BYTES => Ok(()),
-            _ => Err(too_long(row_offset, "check for an unclosed quote")),
+            _ => Err(record_too_long_error(row_offset, "check for an unclosed quote")),
         }
     }
 
     fn unscanned(&self) -> &[u8] {
-        &self.buffer[self.scanned..]
+        &self.buffer[self.scan_position..]
     }
 
-    /// Drops the scanned bytes and reads more. Returns false at the end of the stream.
+    /// Drops the scanned bytes and reads more. Returns `false` at the end of the stream.
     fn fill(&mut self) -> io::Result<bool> {
-        self.buffer.drain(..self.scanned);
-        self.buffer_offset += std::mem::take(&mut self.scanned) as u64;
-        let kept = self.buffer.len();
-        self.buffer.resize(kept + self.read_bytes, 0);
-        let read = loop {
-            match self.input.read(&mut self.buffer[kept..]) {
+        self.buffer.drain(..self.scan_position);
+        self.buffer_offset += std::mem::take(&mut self.scan_position) as u64;
+        let buffered_bytes = self.buffer.len();
+        self.buffer.resize(buffered_bytes + self.next_read_bytes, 0);
+        let result = loop {
+            match self.input.read(&mut self.buffer[buffered_bytes..]) {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                read => break read,
+                result => break result,
             }
         };
-        self.buffer.truncate(kept + read.as_ref().map_or(0, |length| *length));
-        // The room is zeroed before each read, so it grows only as long as the reads fill it.
-        self.read_bytes = (2 * (self.buffer.len() - kept)).clamp(MIN_READ_BYTES, READ_BYTES);
-        Ok(read? > 0)
+        self.buffer.truncate(buffered_bytes + result.as_ref().map_or(0, |length| *length));
+        // The read buffer must be zeroed before each read, so only grow it while the reads keep filling it.
+        self.next_read_bytes = (2 * (self.buffer.len() - buffered_bytes)).clamp(MIN_READ_BYTES, MAX_READ_BYTES);
+        Ok(result? > 0)
     }
 }
 
-fn too_long(offset: u64, remedy: &str) -> io::Error {
+fn record_too_long_error(offset: u64, hint: &str) -> io::Error {
     let limit = human_size(MAX_RECORD_BYTES);
-    io::Error::other(format!("the record near byte {offset} exceeds the limit of {limit}; {remedy}"))
+    io::Error::other(format!("the record near byte {offset} exceeds the limit of {limit}; {hint}"))
 }

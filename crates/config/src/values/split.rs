@@ -1,4 +1,5 @@
-//! Splits a byte stream into chunks of whole records. A chunk is a byte range: its data is not held.
+//! Splits a byte stream into chunks of complete records. A chunk is only a byte range, so its data is not held in
+//! memory.
 
 use std::io;
 use std::ops::Range;
@@ -6,20 +7,21 @@ use std::ops::Range;
 use regex_lite::Regex;
 use serde::{Deserialize, Serialize};
 
-use super::records::{Records, Scanner, Skip};
+use super::records::{RecordFormat, RecordScanner, SkipRead};
 
-/// Maximum length of a header that a regular expression describes.
+/// Maximum length of a header that is matched by a regular expression.
 const MAX_MATCHED_HEADER_BYTES: usize = 1 << 20;
 
 /// Rules for splitting a stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Splitting {
-    pub records: Records,
+pub struct SplitRules {
+    pub records: RecordFormat,
     pub header: HeaderRule,
     /// A chunk ends at the first allowed boundary after this many bytes.
     pub min_bytes: u64,
-    /// The number of records in each chunk but the last is a multiple of this.
-    pub multiple: u64,
+    /// Every chunk except the last contains a multiple of this many records.
+    #[serde(rename = "multiple")]
+    pub record_multiple: u64,
 }
 
 /// Which bytes at the start of a stream are repeated before each chunk.
@@ -34,21 +36,21 @@ pub enum HeaderRule {
 
 /// One task's part of a stream: the header, followed by `body`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Chunk {
+pub struct InputChunk {
     pub header_bytes: u64,
     pub body: Range<u64>,
 }
 
-/// The chunks of a stream. It ends after an error.
-pub struct Chunks<R> {
-    scanner: Scanner<R>,
-    rules: Splitting,
-    state: State,
+/// An iterator over the chunks of a stream. It stops after the first error.
+pub struct InputChunks<R> {
+    scanner: RecordScanner<R>,
+    rules: SplitRules,
+    state: SplitState,
 }
 
-enum State {
+enum SplitState {
     AtStart,
-    After(Chunk),
+    After(InputChunk),
     Done,
 }
 
@@ -58,39 +60,47 @@ impl HeaderRule {
         match text.parse() {
             _ if text == ":" => Ok(Self::Lines(1)),
             Ok(lines) => Ok(Self::Lines(lines)),
-            Err(_) => anchored(text).map(|_| Self::Matching(text.to_owned())),
+            Err(_) => compile_anchored(text).map(|_| Self::Matching(text.to_owned())),
         }
     }
 }
 
-fn anchored(pattern: &str) -> io::Result<Regex> {
+fn compile_anchored(pattern: &str) -> io::Result<Regex> {
     Regex::new(&format!("^(?:{pattern})")).map_err(io::Error::other)
 }
 
-impl Splitting {
-    /// Returns the chunks of a stream that is positioned at its start, leaving out those up to `after`.
-    pub fn chunks<R: Skip>(&self, input: R, after: Option<Chunk>) -> Chunks<R> {
-        Chunks { scanner: Scanner::new(input), rules: self.clone(), state: after.map_or(State::AtStart, State::After) }
+impl SplitRules {
+    /// Returns an iterator over the chunks of `input`, which must be positioned at its start. If `resume_after` is set,
+    /// iteration starts with the chunk that follows it.
+    pub fn chunks<R: SkipRead>(&self, input: R, resume_after: Option<InputChunk>) -> InputChunks<R> {
+        InputChunks {
+            scanner: RecordScanner::new(input),
+            rules: self.clone(),
+            state: resume_after.map_or(SplitState::AtStart, SplitState::After),
+        }
     }
 
     /// Divides a stream of known length into exactly `count` chunks of similar size, some of which may be empty.
-    pub fn divide<R: Skip>(&self, input: R, stream_bytes: u64, count: u64) -> io::Result<Vec<Chunk>> {
+    pub fn divide<R: SkipRead>(&self, input: R, stream_bytes: u64, count: u64) -> io::Result<Vec<InputChunk>> {
         let mut chunks = self.chunks(input, None);
         let header_bytes = chunks.read_header()?;
         let body_bytes = u128::from(stream_bytes.saturating_sub(header_bytes));
-        let chunk = |number: u64| {
+        let nth_chunk = |number: u64| {
             let start = chunks.scanner.offset();
             let min_end = header_bytes + (body_bytes * u128::from(number) / u128::from(count)) as u64;
             let end = if min_end > start { chunks.find_end(min_end)? } else { start };
-            Ok(Chunk { header_bytes, body: start..end })
+            Ok(InputChunk { header_bytes, body: start..end })
         };
-        (1..=count).map(chunk).collect()
+        (1..=count).map(nth_chunk).collect()
     }
 
-    /// Returns the last byte of a stream that certainly does not end within a chunk's last record, if there is one.
-    pub fn final_byte(&self) -> Option<u8> {
+    /// Returns the byte that always ends a chunk, if there is one. A truncated stream that ends in this byte has no
+    /// partial record.
+    pub fn terminator_byte(&self) -> Option<u8> {
         match &self.records {
-            Records::Delimited { end, start } if start.is_empty() && end.len() == 1 && self.multiple == 1 => {
+            RecordFormat::Delimited { end, start }
+                if start.is_empty() && end.len() == 1 && self.record_multiple == 1 =>
+            {
                 Some(end[0])
             }
             _ => None,
@@ -98,11 +108,11 @@ impl Splitting {
     }
 }
 
-impl Chunk {
-    /// Returns the task's only value, which lists the bytes that it gets: `bytes 1-20,501-900`.
+impl InputChunk {
+    /// Encodes the chunk as a single task value that lists its byte ranges, such as `bytes 1-20,501-900`.
     pub fn to_values(&self) -> Vec<Vec<u8>> {
-        let header = if self.header_bytes > 0 { shown_range(&(0..self.header_bytes)) + "," } else { String::new() };
-        vec![format!("bytes {header}{}", shown_range(&self.body)).into_bytes()]
+        let header = if self.header_bytes > 0 { format_range(&(0..self.header_bytes)) + "," } else { String::new() };
+        vec![format!("bytes {header}{}", format_range(&self.body)).into_bytes()]
     }
 
     pub fn from_values(values: &[Vec<u8>]) -> Option<Self> {
@@ -116,51 +126,52 @@ impl Chunk {
     }
 }
 
-/// Formats a byte range as `cut -b` does: counted from 1, and including its end.
-pub fn shown_range(range: &Range<u64>) -> String {
+/// Formats a byte range like `cut -b`: one-based and inclusive.
+pub fn format_range(range: &Range<u64>) -> String {
     format!("{}-{}", range.start + 1, range.end)
 }
 
-impl<R: Skip> Chunks<R> {
-    /// Completes the rules. The stream must be at its start.
+impl<R: SkipRead> InputChunks<R> {
+    /// Detects the CSV separator if the rules do not specify one. In that case, the stream must be at its start.
     fn detect_separator(&mut self) -> io::Result<()> {
-        if let Records::Csv { separator: separator @ None } = &mut self.rules.records {
+        if let RecordFormat::Csv { separator: separator @ None } = &mut self.rules.records {
             *separator = Some(self.scanner.detect_separator()?);
         }
         Ok(())
     }
 
     fn read_header(&mut self) -> io::Result<u64> {
-        let is_text = self.rules.records == Records::lines() || self.rules.records.context_bytes().is_none();
-        let may_be_marked = is_text && matches!(self.scanner.peek(1)?, [0xfe | 0xff]);
-        if may_be_marked && matches!(self.scanner.peek(2)?, [0xff, 0xfe] | [0xfe, 0xff]) {
+        let is_text = self.rules.records == RecordFormat::lines() || self.rules.records.context_bytes().is_none();
+        let may_have_bom = is_text && matches!(self.scanner.peek(1)?, [0xfe | 0xff]);
+        if may_have_bom && matches!(self.scanner.peek(2)?, [0xff, 0xfe] | [0xfe, 0xff]) {
             return Err(io::Error::other("UTF-16 text cannot be split; convert it with: iconv -f UTF-16 -t UTF-8"));
         }
         self.detect_separator()?;
         match &self.rules.header {
             HeaderRule::Lines(count) => {
-                let lines = match &self.rules.records {
-                    // These records are not what ends a line.
-                    Records::Delimited { end, start }
+                let line_format = match &self.rules.records {
+                    // Header lines normally end in a newline, whatever the record format. The exception is a plain
+                    // terminator without a newline, such as CR, which takes over as the line ending.
+                    RecordFormat::Delimited { end, start }
                         if !start.is_empty() || end.is_empty() || end.contains(&b'\n') =>
                     {
-                        Records::lines()
+                        RecordFormat::lines()
                     }
                     records => records.clone(),
                 };
                 for _ in 0..*count {
-                    if !self.scanner.next_boundary(&lines, self.scanner.offset() + 1)? {
+                    if !self.scanner.next_boundary(&line_format, self.scanner.offset() + 1)? {
                         break;
                     }
                 }
             }
             HeaderRule::Matching(pattern) => {
-                let start = self.scanner.peek(MAX_MATCHED_HEADER_BYTES)?;
-                let text = start.utf8_chunks().next().map_or("", |chunk| chunk.valid());
-                let header_bytes = match anchored(pattern)?.find(text) {
+                let prefix = self.scanner.peek(MAX_MATCHED_HEADER_BYTES)?;
+                let text = prefix.utf8_chunks().next().map_or("", |chunk| chunk.valid());
+                let header_bytes = match compile_anchored(pattern)?.find(text) {
                     Some(header) if header.end() < MAX_MATCHED_HEADER_BYTES => header.end(),
                     Some(_) => return Err(io::Error::other("the header exceeds the limit of 1 MiB")),
-                    None if start.is_empty() => 0,
+                    None if prefix.is_empty() => 0,
                     None => return Err(io::Error::other(format!("the input does not start with '{pattern}'"))),
                 };
                 self.scanner.skip_to(header_bytes as u64)?;
@@ -171,28 +182,29 @@ impl<R: Skip> Chunks<R> {
 
     /// Moves to the first allowed boundary at or after `min_end`, or to the end of the stream. Returns that offset.
     fn find_end(&mut self, min_end: u64) -> io::Result<u64> {
-        let Splitting { records, multiple, .. } = &self.rules;
-        // Unless records are counted or depend on what precedes them, the bytes in between need not be read.
-        if let Some(context_bytes) = records.context_bytes().filter(|_| *multiple == 1) {
+        let SplitRules { records, record_multiple, .. } = &self.rules;
+        // Skip straight to `min_end` if records need not be counted and a boundary can be recognized without the
+        // earlier data.
+        if let Some(context_bytes) = records.context_bytes().filter(|_| *record_multiple == 1) {
             self.scanner.skip_to(min_end.saturating_sub(context_bytes))?;
             self.scanner.next_boundary(records, min_end)?;
             return Ok(self.scanner.offset());
         }
-        let mut count = 0_u64;
+        let mut record_count = 0_u64;
         while self.scanner.next_boundary(records, self.scanner.offset() + 1)? {
-            count += 1;
-            if self.scanner.offset() >= min_end && count.is_multiple_of(*multiple) {
+            record_count += 1;
+            if self.scanner.offset() >= min_end && record_count.is_multiple_of(*record_multiple) {
                 break;
             }
         }
         Ok(self.scanner.offset())
     }
 
-    fn next_chunk(&mut self) -> io::Result<Option<Chunk>> {
-        let (header_bytes, start, is_first) = match std::mem::replace(&mut self.state, State::Done) {
-            State::AtStart => self.read_header().map(|header_bytes| (header_bytes, header_bytes, true))?,
-            State::After(Chunk { header_bytes, body }) => (header_bytes, body.end, false),
-            State::Done => return Ok(None),
+    fn next_chunk(&mut self) -> io::Result<Option<InputChunk>> {
+        let (header_bytes, start, is_first) = match std::mem::replace(&mut self.state, SplitState::Done) {
+            SplitState::AtStart => self.read_header().map(|header_bytes| (header_bytes, header_bytes, true))?,
+            SplitState::After(InputChunk { header_bytes, body }) => (header_bytes, body.end, false),
+            SplitState::Done => return Ok(None),
         };
         self.detect_separator()?;
         self.scanner.skip_to(start)?;
@@ -201,14 +213,14 @@ impl<R: Skip> Chunks<R> {
         if end <= start && !(is_first && header_bytes > 0) {
             return Ok(None);
         }
-        let chunk = Chunk { header_bytes, body: start..end };
-        self.state = State::After(chunk.clone());
+        let chunk = InputChunk { header_bytes, body: start..end };
+        self.state = SplitState::After(chunk.clone());
         Ok(Some(chunk))
     }
 }
 
-impl<R: Skip> Iterator for Chunks<R> {
-    type Item = io::Result<Chunk>;
+impl<R: SkipRead> Iterator for InputChunks<R> {
+    type Item = io::Result<InputChunk>;
 
     fn next(&mut self) -> Option<Self::Item> {
         self.next_chunk().transpose()

@@ -1,166 +1,171 @@
-//! Reads tables row by row, so that the first row of a pipe is there as soon as it is written. Empty rows are skipped.
+//! Reads tables incrementally, so that a row from a pipe is available as soon as it is written. Empty rows are skipped.
 
 use std::collections::VecDeque;
 
-use super::columns::{Columns, Quotes};
-use super::combine::Values;
-use super::error::{MAX_VALUE_BYTES, RowError, SEMICOLONS, ValuesError};
-use super::header::Header;
-use super::lines::{End, Lines};
-use super::quoted::{QuotedRow, Step};
+use super::columns::{ColumnFormat, QuoteMode};
+use super::combine::ValueRow;
+use super::error::{MAX_VALUE_BYTES, RowError, SEMICOLON_HINT, ValuesError};
+use super::header::TableHeader;
+use super::lines::{LineReader, ValueDelimiter};
+use super::quoted::{QuotedRowParser, RowParseResult};
 
-/// Beginning of the first line of some tables; the separator follows it.
-const MARK: &[u8] = b"sep=";
+/// Prefix of an optional first line, such as `sep=;`, that declares the separator for spreadsheet applications.
+const SEPARATOR_DIRECTIVE: &[u8] = b"sep=";
 
-/// A line, and its number.
-type Line = (u64, Vec<u8>);
+type NumberedLine = (u64, Vec<u8>);
 
-/// Rows that are read from a file or a pipe.
-pub(super) struct Table {
-    lines: Lines,
-    /// True if a cell may go on in the next line.
-    has_lines: bool,
-    /// Lines that were read ahead for a quote that nothing closed, and have to be read again.
-    again: VecDeque<Line>,
-    cutter: Cutter,
-    header: Option<Header>,
+/// An iterator over the rows of a file or pipe.
+pub(super) struct TableReader {
+    lines: LineReader,
+    /// Whether a quoted cell may continue on the next line.
+    allows_multiline_cells: bool,
+    /// Lines that were read ahead for a quote that was never closed. They must be parsed again as rows of their own.
+    pushed_back_lines: VecDeque<NumberedLine>,
+    splitter: CellSplitter,
+    header: Option<TableHeader>,
     has_warned: bool,
     has_failed: bool,
 }
 
-impl Table {
-    pub(super) fn new(lines: Lines, end: &End, columns: Columns) -> Self {
+impl TableReader {
+    pub(super) fn new(lines: LineReader, delimiter: &ValueDelimiter, columns: ColumnFormat) -> Self {
         Self {
             lines,
-            has_lines: *end == End::Line,
-            again: VecDeque::new(),
-            cutter: Cutter::new(columns),
+            allows_multiline_cells: *delimiter == ValueDelimiter::AnyLineEnding,
+            pushed_back_lines: VecDeque::new(),
+            splitter: CellSplitter::new(columns),
             header: None,
             has_warned: false,
             has_failed: false,
         }
     }
 
-    /// Reads the first row as the names of the columns; None if there is no row.
-    pub(super) fn header(&mut self) -> Result<Option<Header>, ValuesError> {
-        let Some((number, line, cells)) = self.row()? else { return Ok(None) };
-        self.header = Some(Header::new(&self.lines.name, number, &line, &cells));
+    /// Reads the first row as the header. Returns `None` if the table is empty.
+    pub(super) fn read_header(&mut self) -> Result<Option<TableHeader>, ValuesError> {
+        let Some((line_number, line, cells)) = self.next_row()? else { return Ok(None) };
+        self.header = Some(TableHeader::new(&self.lines.name, line_number, &line, &cells));
         Ok(self.header.clone())
     }
 
-    /// Reads the next row that isn't empty. Returns the number of its first line, that line, and its cells.
-    fn row(&mut self) -> Result<Option<(u64, Vec<u8>, Values)>, ValuesError> {
-        while let Some((number, line)) = self.line()? {
-            let cells = self.cells(number, &line)?;
-            // The line that tells a spreadsheet the separator is no row either.
-            let is_mark = number == 1 && line.len() == MARK.len() + 1 && line.starts_with(MARK);
-            if !is_mark && cells.iter().any(|cell| !cell.trim_ascii().is_empty()) {
-                return Ok(Some((number, line, cells)));
+    /// Reads the next non-empty row. Returns the number and text of its first line, and its cells.
+    fn next_row(&mut self) -> Result<Option<(u64, Vec<u8>, ValueRow)>, ValuesError> {
+        while let Some((line_number, line)) = self.next_line()? {
+            let cells = self.parse_row(line_number, &line)?;
+            // A `sep=` line is not data, so skip it like an empty row.
+            let is_directive = line_number == 1
+                && line.len() == SEPARATOR_DIRECTIVE.len() + 1
+                && line.starts_with(SEPARATOR_DIRECTIVE);
+            if !is_directive && cells.iter().any(|cell| !cell.trim_ascii().is_empty()) {
+                return Ok(Some((line_number, line, cells)));
             }
         }
         Ok(None)
     }
 
-    fn line(&mut self) -> Result<Option<Line>, ValuesError> {
-        if let Some(line) = self.again.pop_front() {
+    fn next_line(&mut self) -> Result<Option<NumberedLine>, ValuesError> {
+        if let Some(line) = self.pushed_back_lines.pop_front() {
             return Ok(Some(line));
         }
-        Ok(self.lines.read()?.map(|line| (self.lines.number, line)))
+        Ok(self.lines.next_value()?.map(|line| (self.lines.line_number, line)))
     }
 
-    /// Returns the cells of the row that begins with this line, which may go on in the next ones.
-    fn cells(&mut self, number: u64, line: &[u8]) -> Result<Values, ValuesError> {
-        let mut step = self.cutter.begin(line);
-        let mut ahead = Vec::new();
-        let mut bytes = line.len();
-        while step == Step::Open && self.has_lines && bytes <= MAX_VALUE_BYTES {
-            let Some(next) = self.line()? else { break };
-            bytes += next.1.len();
-            step = self.cutter.go_on(&next.1);
-            ahead.push(next);
+    /// Parses the row that starts with `line`, reading further lines while a quoted cell is open.
+    fn parse_row(&mut self, line_number: u64, line: &[u8]) -> Result<ValueRow, ValuesError> {
+        let mut result = self.splitter.start_row(line);
+        let mut continuation_lines = Vec::new();
+        let mut row_bytes = line.len();
+        while result == RowParseResult::Incomplete && self.allows_multiline_cells && row_bytes <= MAX_VALUE_BYTES {
+            let Some(continuation) = self.next_line()? else { break };
+            row_bytes += continuation.1.len();
+            result = self.splitter.continue_row(&continuation.1);
+            continuation_lines.push(continuation);
         }
-        if let Step::Whole(cells) = step {
+        if let RowParseResult::Complete(cells) = result {
             return Ok(cells);
         }
-        for line in ahead.into_iter().rev() {
-            self.again.push_front(line);
+        for line in continuation_lines.into_iter().rev() {
+            self.pushed_back_lines.push_front(line);
         }
-        self.cutter.give_up(line).map_err(|error| self.lines.error(number, error))
+        self.splitter.split_unbalanced(line).map_err(|error| self.lines.error_at(line_number, error))
     }
 
-    /// Reads the next row, and makes it as wide as the header.
-    fn fitted(&mut self) -> Result<Option<Values>, ValuesError> {
-        let Some((number, line, mut cells)) = self.row()? else { return Ok(None) };
+    /// Reads the next row and resizes it to the width of the header, if there is one.
+    fn next_fitted_row(&mut self) -> Result<Option<ValueRow>, ValuesError> {
+        let Some((line_number, line, mut cells)) = self.next_row()? else { return Ok(None) };
         let Some(header) = &self.header else {
-            let is_csv = matches!(self.cutter.columns.quotes, Quotes::Strict(separator) if separator != b';');
+            let is_csv = matches!(self.splitter.columns.quotes, QuoteMode::Strict(separator) if separator != b';');
             if is_csv && cells.len() == 1 && line.contains(&b';') && !std::mem::replace(&mut self.has_warned, true) {
-                self.lines.warn(number, &format!("the row has only one field{SEMICOLONS}"));
+                self.lines.warn_at(line_number, &format!("the row has only one field{SEMICOLON_HINT}"));
             }
             return Ok(Some(cells));
         };
-        let problem = header.fit(&mut cells).map_err(|error| self.lines.error(number, error))?;
-        if let Some(problem) = problem.filter(|_| !std::mem::replace(&mut self.has_warned, true)) {
-            self.lines.warn(number, &problem);
+        let warning = header.fit_row(&mut cells).map_err(|error| self.lines.error_at(line_number, error))?;
+        if let Some(warning) = warning.filter(|_| !std::mem::replace(&mut self.has_warned, true)) {
+            self.lines.warn_at(line_number, &warning);
         }
         Ok(Some(cells))
     }
 }
 
-impl Iterator for Table {
-    type Item = Result<Values, ValuesError>;
+impl Iterator for TableReader {
+    type Item = Result<ValueRow, ValuesError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         if self.has_failed {
             return None;
         }
-        let row = self.fitted().transpose();
+        let row = self.next_fitted_row().transpose();
         self.has_failed = matches!(row, Some(Err(_)));
         row
     }
 }
 
-/// Cuts lines and values into cells.
-pub(super) struct Cutter {
-    columns: Columns,
-    quoted: Option<QuotedRow>,
+/// Splits rows into cells, handling quotes as the column format specifies.
+pub(super) struct CellSplitter {
+    columns: ColumnFormat,
+    quoted_parser: Option<QuotedRowParser>,
 }
 
-impl Cutter {
-    pub(super) fn new(columns: Columns) -> Self {
-        let quoted = match columns.quotes {
-            Quotes::Plain => None,
-            Quotes::Balanced(separator) | Quotes::Strict(separator) => Some(QuotedRow::new(separator, columns.trims)),
+impl CellSplitter {
+    pub(super) fn new(columns: ColumnFormat) -> Self {
+        let quoted_parser = match columns.quotes {
+            QuoteMode::Plain => None,
+            QuoteMode::Balanced(separator) | QuoteMode::Strict(separator) => {
+                Some(QuotedRowParser::new(separator, columns.trims))
+            }
         };
-        Self { columns, quoted }
+        Self { columns, quoted_parser }
     }
 
-    /// Cuts a value that is a row of its own into cells.
-    pub(super) fn cut(&mut self, value: &[u8]) -> Result<Values, RowError> {
-        match self.begin(value) {
-            Step::Whole(cells) => Ok(cells),
-            Step::Open | Step::Unbalanced => self.give_up(value),
+    /// Splits a value that forms a complete row.
+    pub(super) fn split(&mut self, value: &[u8]) -> Result<ValueRow, RowError> {
+        match self.start_row(value) {
+            RowParseResult::Complete(cells) => Ok(cells),
+            RowParseResult::Incomplete | RowParseResult::Unbalanced => self.split_unbalanced(value),
         }
     }
 
-    fn begin(&mut self, line: &[u8]) -> Step {
-        match &mut self.quoted {
-            Some(quoted) if memchr::memchr(b'"', line).is_some() => quoted.add(line.to_vec()),
-            _ => Step::Whole(self.columns.split(line)),
+    fn start_row(&mut self, line: &[u8]) -> RowParseResult {
+        match &mut self.quoted_parser {
+            Some(quoted_parser) if memchr::memchr(b'"', line).is_some() => quoted_parser.push_line(line.to_vec()),
+            _ => RowParseResult::Complete(self.columns.split(line)),
         }
     }
 
-    fn go_on(&mut self, line: &[u8]) -> Step {
-        self.quoted.as_mut().map_or(Step::Unbalanced, |quoted| quoted.add(line.to_vec()))
+    fn continue_row(&mut self, line: &[u8]) -> RowParseResult {
+        self.quoted_parser
+            .as_mut()
+            .map_or(RowParseResult::Unbalanced, |quoted_parser| quoted_parser.push_line(line.to_vec()))
     }
 
-    /// Cuts a line whose quotes don't balance into cells, or refuses it if they have to.
-    fn give_up(&mut self, line: &[u8]) -> Result<Values, RowError> {
-        self.quoted.iter_mut().for_each(QuotedRow::forget);
+    /// Splits a line with unbalanced quotes by treating them as ordinary characters. Fails in strict mode.
+    fn split_unbalanced(&mut self, line: &[u8]) -> Result<ValueRow, RowError> {
+        self.quoted_parser.iter_mut().for_each(QuotedRowParser::reset);
         match self.columns.quotes {
-            Quotes::Strict(separator) => {
+            QuoteMode::Strict(separator) => {
                 Err(RowError::UnbalancedQuotes { has_semicolons: separator != b';' && line.contains(&b';') })
             }
-            Quotes::Plain | Quotes::Balanced(_) => Ok(self.columns.split(line)),
+            QuoteMode::Plain | QuoteMode::Balanced(_) => Ok(self.columns.split(line)),
         }
     }
 }
@@ -173,26 +178,33 @@ mod tests {
 
     use super::*;
 
-    fn table(text: &[u8], columns: Columns) -> Table {
-        reading(Cursor::new(text.to_vec()), columns)
+    const CSV: bool = true;
+    const NOT_CSV: bool = false;
+
+    fn table_from_bytes(text: &[u8], columns: ColumnFormat) -> TableReader {
+        table_from_reader(Cursor::new(text.to_vec()), columns)
     }
 
-    fn reading(reader: impl Read + Send + 'static, columns: Columns) -> Table {
+    fn table_from_reader(reader: impl Read + Send + 'static, columns: ColumnFormat) -> TableReader {
         let reader = Box::new(std::io::BufReader::new(reader));
-        Table::new(Lines::new("t".to_owned(), reader, End::Line, crate::values::silent()), &End::Line, columns)
+        TableReader::new(
+            LineReader::new("t".to_owned(), reader, ValueDelimiter::AnyLineEnding, crate::values::ignore_warnings()),
+            &ValueDelimiter::AnyLineEnding,
+            columns,
+        )
     }
 
-    fn commas() -> Columns {
-        Columns::typed(None, false).unwrap()
+    fn comma_separated() -> ColumnFormat {
+        ColumnFormat::from_options(None, NOT_CSV).unwrap()
     }
 
-    fn rows(text: &str) -> Vec<String> {
-        let shown = |row: Result<Values, ValuesError>| String::from_utf8(row.unwrap().join(&b'_')).unwrap();
-        table(text.as_bytes(), commas()).map(shown).collect()
+    fn read_rows(text: &str) -> Vec<String> {
+        let format_row = |row: Result<ValueRow, ValuesError>| String::from_utf8(row.unwrap().join(&b'_')).unwrap();
+        table_from_bytes(text.as_bytes(), comma_separated()).map(format_row).collect()
     }
 
     #[test]
-    fn a_table_is_read_as_it_was_meant_however_it_was_saved() {
+    fn export_variants_parse_to_same_rows() {
         for text in [
             "a,b\n1,2\n",
             "a,b\r\n1,2\r\n",
@@ -201,26 +213,26 @@ mod tests {
             "sep=,\r\na,b\r\n1,2",
             "\"a\",b\r\n\"1\",\"2\"\r\n",
         ] {
-            assert_eq!(rows(text), ["a_b", "1_2"], "{text:?}");
+            assert_eq!(read_rows(text), ["a_b", "1_2"], "{text:?}");
         }
-        assert_eq!(rows("1,\"first\r\nsecond\"\r\n2,b\r\n"), ["1_first\nsecond", "2_b"]);
+        assert_eq!(read_rows("1,\"first\r\nsecond\"\r\n2,b\r\n"), ["1_first\nsecond", "2_b"]);
     }
 
     #[test]
-    fn a_quote_that_nothing_closes_is_a_character_and_costs_no_row() {
-        assert_eq!(rows("\"a,1\nb,2\n\nc,3\n"), ["\"a_1", "b_2", "c_3"]);
-        assert_eq!(rows("\"a,1\nb,\"2\nc,\"3\"\n"), ["\"a_1", "b_\"2", "c_3"]);
-        let strict = Columns::typed(None, true).unwrap();
-        let mut strict = table(b"a,b\n\"c,1\nd,2\n", strict);
-        assert!(strict.next().unwrap().is_ok());
-        assert!(strict.next().unwrap().unwrap_err().to_string().starts_with("t, line 2: unbalanced double quotes"));
-        assert!(strict.next().is_none());
+    fn unclosed_quote_is_literal_unless_strict() {
+        assert_eq!(read_rows("\"a,1\nb,2\n\nc,3\n"), ["\"a_1", "b_2", "c_3"]);
+        assert_eq!(read_rows("\"a,1\nb,\"2\nc,\"3\"\n"), ["\"a_1", "b_\"2", "c_3"]);
+        let strict_format = ColumnFormat::from_options(None, CSV).unwrap();
+        let mut table = table_from_bytes(b"a,b\n\"c,1\nd,2\n", strict_format);
+        assert!(table.next().unwrap().is_ok());
+        assert!(table.next().unwrap().unwrap_err().to_string().starts_with("t, line 2: unbalanced double quotes"));
+        assert!(table.next().is_none());
     }
 
     #[test]
-    fn rows_are_as_wide_as_their_header() {
-        let mut table = table(b"x,y\n1\n1,2,,\n1,2,3\n", commas());
-        assert_eq!(table.header().unwrap().unwrap().names(), [b"x", b"y"]);
+    fn rows_are_fitted_to_header_width() {
+        let mut table = table_from_bytes(b"x,y\n1\n1,2,,\n1,2,3\n", comma_separated());
+        assert_eq!(table.read_header().unwrap().unwrap().names(), [b"x", b"y"]);
         assert_eq!(table.next().unwrap().unwrap(), [&b"1"[..], b""]);
         assert_eq!(table.next().unwrap().unwrap(), [b"1", b"2"]);
         assert!(
@@ -233,49 +245,49 @@ mod tests {
         );
     }
 
-    /// A pipe whose writer never writes again.
-    struct Stuck(&'static [u8]);
+    /// Simulates a pipe whose writer has stalled. A read that would block panics instead.
+    struct StalledPipe(&'static [u8]);
 
-    impl Read for Stuck {
+    impl Read for StalledPipe {
         fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
-            assert!(!self.0.is_empty(), "it waits for more than was needed");
+            assert!(!self.0.is_empty(), "read past the end of the row");
             self.0.read(buffer)
         }
     }
 
     #[test]
-    fn a_row_is_there_as_soon_as_it_is_written() {
+    fn complete_row_is_returned_without_blocking() {
         for text in [&b"x,\"y\"\n"[..], b"x,y\r", b"x,y\r\n"] {
-            assert_eq!(reading(Stuck(text), commas()).next().unwrap().unwrap(), [b"x", b"y"]);
+            assert_eq!(table_from_reader(StalledPipe(text), comma_separated()).next().unwrap().unwrap(), [b"x", b"y"]);
         }
     }
 
     proptest! {
         #[test]
-        fn what_a_writer_of_csv_writes_is_read_back(
+        fn csv_writer_output_round_trips(
             rows in proptest::collection::vec(proptest::collection::vec("[ab \",;\t\n|\u{e4}]{0,6}", 2..5), 1..6),
             separator in prop_oneof![Just(b','), Just(b';'), Just(b'\t'), Just(b'|')],
-            is_dos in any::<bool>(),
+            uses_crlf in any::<bool>(),
             is_strict in any::<bool>(),
         ) {
-            let end = if is_dos { csv::Terminator::CRLF } else { csv::Terminator::Any(b'\n') };
-            let mut writer = csv::WriterBuilder::new().delimiter(separator).terminator(end)
+            let terminator = if uses_crlf { csv::Terminator::CRLF } else { csv::Terminator::Any(b'\n') };
+            let mut writer = csv::WriterBuilder::new().delimiter(separator).terminator(terminator)
                 .quote_style(csv::QuoteStyle::Always).flexible(true).from_writer(Vec::new());
             rows.iter().for_each(|row| writer.write_record(row).unwrap());
-            let columns = Columns::typed(Some(&[separator]), is_strict).unwrap();
-            let read: Vec<Values> = table(&writer.into_inner().unwrap(), columns).map(Result::unwrap).collect();
-            let written: Vec<Values> = rows.iter().map(|row| row.iter().map(|cell| cell.clone().into_bytes()).collect())
-                .filter(|row: &Values| row.iter().any(|cell| !cell.trim_ascii().is_empty())).collect();
-            prop_assert_eq!(read, written);
+            let columns = ColumnFormat::from_options(Some(&[separator]), is_strict).unwrap();
+            let actual: Vec<ValueRow> = table_from_bytes(&writer.into_inner().unwrap(), columns).map(Result::unwrap).collect();
+            let expected: Vec<ValueRow> = rows.iter().map(|row| row.iter().map(|cell| cell.clone().into_bytes()).collect())
+                .filter(|row: &ValueRow| row.iter().any(|cell| !cell.trim_ascii().is_empty())).collect();
+            prop_assert_eq!(actual, expected);
         }
 
         #[test]
-        fn any_text_is_read_to_its_end(text in proptest::collection::vec(prop_oneof![
+        fn arbitrary_input_loses_no_content(text in proptest::collection::vec(prop_oneof![
             Just(b'"'), Just(b','), Just(b'\n'), Just(b'\r'), Just(b' '), 1..=255_u8], 0..80)) {
-            let cells: Vec<Values> = table(&text, commas()).map(Result::unwrap).collect();
-            let kept = |byte: &&u8| !b"\",\r\n ".contains(byte) && !byte.is_ascii_whitespace();
-            let read: Vec<u8> = cells.concat().concat();
-            prop_assert_eq!(read.iter().filter(kept).collect::<Vec<_>>(), text.iter().filter(kept).collect::<Vec<_>>());
+            let cells: Vec<ValueRow> = table_from_bytes(&text, comma_separated()).map(Result::unwrap).collect();
+            let is_content = |byte: &&u8| !b"\",\r\n ".contains(byte) && !byte.is_ascii_whitespace();
+            let cell_bytes: Vec<u8> = cells.concat().concat();
+            prop_assert_eq!(cell_bytes.iter().filter(is_content).collect::<Vec<_>>(), text.iter().filter(is_content).collect::<Vec<_>>());
         }
     }
 }

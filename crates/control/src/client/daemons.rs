@@ -1,4 +1,6 @@
-//! Starts and configures the daemons for a handover. Until they are staged, they remove themselves once the client is gone.
+//! Starts and configures the daemons for a handover.
+//!
+//! A daemon that has not been staged yet removes its files and exits when the client disconnects.
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
@@ -9,155 +11,160 @@ use titan_config::Error;
 use titan_config::cluster::{Cluster, Host, Ports};
 use titan_config::text::printable;
 use titan_config::units::human_duration;
-use titan_launch::{Direct, Transport};
-use titan_store::detached::{Detached, Protocol};
+use titan_launch::{DirectTransport, Transport};
+use titan_store::detached::{DaemonProtocol, DetachRecord};
 use titan_store::now_ms;
 use titan_store::system::boxed;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::placement::{Connectivity, Placement};
-use crate::certificates::Authority;
-use crate::connection::{CallError, Connection, Connector, daemon_name};
+use super::placement::{ConnectivityMatrix, ReplicaPlacement};
+use crate::certificates::CertificateAuthority;
+use crate::connection::{CallError, DaemonConnection, DaemonConnector, daemon_name};
 use crate::daemon_hosts::{daemon_hosts, login_nodes};
-use crate::membership::{Membership, Node, NodeId};
-use crate::protocol::{Call, Listening};
-use crate::transfer::Source;
+use crate::membership::{DaemonNode, Membership, NodeId};
+use crate::protocol::{DaemonCall, ListenerInfo};
+use crate::transfer::UploadEntry;
 use crate::wire;
 
-/// Difference between two wall clocks from which on the user is told.
+/// Clock skew above which the user is warned.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(300);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Receives messages for the user.
-pub type Report<'r> = &'r mut dyn FnMut(&str);
+/// A callback that shows a message to the user.
+pub type ReportFn<'r> = &'r mut dyn FnMut(&str);
 
-/// The daemons that could be started, in the order of their node IDs.
-pub(super) struct Daemons {
-    members: Vec<Member>,
-    /// Keeps ssh's control sockets.
-    _connector: Connector,
+/// The daemons that were started successfully, ordered by node ID.
+pub(super) struct DaemonSet {
+    handles: Vec<DaemonHandle>,
+    /// Keeps ssh's control sockets open.
+    _connector: DaemonConnector,
     secret: u64,
     replicas: Vec<NodeId>,
-    connectivity: Connectivity,
+    connectivity: ConnectivityMatrix,
 }
 
-pub(super) struct Member {
+pub(super) struct DaemonHandle {
     host: Host,
-    pub(super) connection: Arc<Mutex<Connection>>,
+    pub(super) connection: Arc<Mutex<DaemonConnection>>,
     /// Keeps the daemon from timing out while the handover waits for tasks or for other hosts.
     _keepalive: JoinSet<()>,
-    /// Size of the agent, if it had to be uploaded.
-    sent_bytes: u64,
-    listening: Listening,
+    /// Size of the agent binary if it had to be uploaded, and otherwise 0.
+    agent_upload_bytes: u64,
+    listener: ListenerInfo,
     /// How far the host's clock is ahead of the local one.
     skew_ms: i128,
 }
 
-/// Which hosts would manage a detached batch.
+/// The connectivity between hosts, and the manager replicas that a detached batch would use.
 #[derive(Debug)]
-pub struct Survey {
-    /// Each host, with the others to which it cannot connect.
-    pub unreachable: Vec<(String, Vec<String>)>,
+pub struct ConnectivitySurvey {
+    /// Each host, paired with the hosts to which it cannot connect.
+    pub unreachable_peers: Vec<(String, Vec<String>)>,
     pub replicas: Vec<String>,
 }
 
-/// Finds out which hosts can connect to each other, and leaves nothing on them.
-pub async fn survey(cluster: &Cluster, report: Report<'_>) -> Result<Survey, Error> {
-    let mut daemons = Daemons::start(&(Arc::new(Direct) as _), cluster, report).await?;
-    let configured = daemons.configure("survey", &Placement::Default, report).await;
+/// Checks which hosts can connect to each other. Starts temporary daemons for the check, and then removes them.
+pub async fn survey_connectivity(cluster: &Cluster, report: ReportFn<'_>) -> Result<ConnectivitySurvey, Error> {
+    let mut daemons = DaemonSet::start(&(Arc::new(DirectTransport) as _), cluster, report).await?;
+    let configure_result = daemons.configure("survey", &ReplicaPlacement::Default, report).await;
     daemons.remove().await;
-    configured?;
+    configure_result?;
     let connectivity = &daemons.connectivity;
-    let name = |id: NodeId| connectivity.host(id).to_owned();
+    let host_name = |id: NodeId| connectivity.host(id).to_owned();
     let unreachable = connectivity
         .ids()
-        .zip(&connectivity.unreached)
-        .map(|(id, to)| (name(id), to.keys().copied().map(name).collect()));
-    Ok(Survey { unreachable: unreachable.collect(), replicas: daemons.replicas.iter().copied().map(name).collect() })
+        .zip(&connectivity.unreachable_peers)
+        .map(|(id, peers)| (host_name(id), peers.keys().copied().map(host_name).collect()));
+    Ok(ConnectivitySurvey {
+        unreachable_peers: unreachable.collect(),
+        replicas: daemons.replicas.iter().copied().map(host_name).collect(),
+    })
 }
 
-impl Daemons {
-    /// Starts a daemon on each host that can have one, and reports the others.
+impl DaemonSet {
+    /// Starts a daemon on each eligible host, and reports the hosts on which that fails.
     pub(super) async fn start(
         transport: &Arc<dyn Transport>,
         cluster: &Cluster,
-        report: Report<'_>,
+        report: ReportFn<'_>,
     ) -> Result<Self, Error> {
         let hosts = daemon_hosts(cluster);
-        // Each handover has its own names, so it never meets what an earlier one has left on an unreachable host.
-        let connector = Connector::new(transport, hosts.clone(), &cluster.ssh)?;
+        let connector = DaemonConnector::new(transport, hosts.clone(), &cluster.ssh)?;
+        // A new secret gives each handover unique daemon names, which cannot collide with the leftovers of an earlier
+        // handover on a host that was unreachable during cleanup.
         let secret = RandomState::new().hash_one(0);
-        let mut starts = JoinSet::new();
+        let mut start_tasks = JoinSet::new();
         for (index, host) in hosts.into_iter().enumerate() {
             let connector = connector.clone();
             let ports = cluster.scheduler.ports;
-            starts
-                .spawn(async move { (index, host.name.clone(), Member::start(&connector, host, secret, ports).await) });
+            start_tasks.spawn(async move {
+                (index, host.name.clone(), DaemonHandle::start(&connector, host, secret, ports).await)
+            });
         }
-        let mut started = starts.join_all().await;
-        let mut members = Vec::new();
-        titan_collections::sort_by_key(&mut started, |(index, ..)| *index);
-        for (_, name, member) in started {
-            match member {
-                Ok(member) => {
-                    member.describe_skew().into_iter().for_each(|warning| report(&warning));
-                    members.push(member);
+        let mut results = start_tasks.join_all().await;
+        let mut handles = Vec::new();
+        titan_collections::sort_by_key(&mut results, |(index, ..)| *index);
+        for (_, name, result) in results {
+            match result {
+                Ok(handle) => {
+                    handle.clock_skew_warning().into_iter().for_each(|warning| report(&warning));
+                    handles.push(handle);
                 }
                 Err(error) => report(&format!("{}: {}", printable(&name), Error::from(error))),
             }
         }
-        if members.is_empty() {
+        if handles.is_empty() {
             let error = Error::hosts("no usable workers: no host can run the detached batch");
             return Err(error.with_hint("for details, run 'titan hosts' with the same host options"));
         }
-        let connectivity = Connectivity {
-            hosts: members.iter().map(|member| member.host.name.clone()).collect(),
-            unreached: Vec::new(),
+        let connectivity = ConnectivityMatrix {
+            hosts: handles.iter().map(|handle| handle.host.name.clone()).collect(),
+            unreachable_peers: Vec::new(),
         };
-        Ok(Self { members, _connector: connector, secret, replicas: Vec::new(), connectivity })
+        Ok(Self { handles, _connector: connector, secret, replicas: Vec::new(), connectivity })
     }
 
     /// Issues certificates, checks which daemons reach each other, and chooses the replicas.
     pub(super) async fn configure(
         &mut self,
-        batch: &str,
-        placement: &Placement,
-        report: Report<'_>,
+        batch_id: &str,
+        placement: &ReplicaPlacement,
+        report: ReportFn<'_>,
     ) -> Result<(), Error> {
-        let authority = Authority::new()?;
+        let authority = CertificateAuthority::new()?;
         let identities = self.connectivity.ids().map(|id| authority.issue(id)).collect::<Result<Vec<_>, _>>()?;
-        let nodes: Vec<Node> = self
-            .members
+        let nodes: Vec<DaemonNode> = self
+            .handles
             .iter()
             .zip(&identities)
-            .map(|(member, it)| member.node(self.secret, &it.certificate))
+            .map(|(handle, identity)| handle.node(self.secret, &identity.certificate))
             .collect();
-        let configure = |id: NodeId, replicas: &[NodeId]| {
-            let batch = batch.to_owned();
+        let configure_call = |id: NodeId, replicas: &[NodeId]| {
+            let batch_id = batch_id.to_owned();
             let nodes = nodes.clone();
             let replicas = replicas.to_vec();
-            let authority = authority.certificate.clone();
-            let key = identities[usize::from(id) - 1].key.clone();
-            Call::Configure(Box::new(Membership { batch, id, nodes, replicas, authority, key }))
+            let ca_certificate = authority.certificate.clone();
+            let private_key = identities[usize::from(id) - 1].key.clone();
+            DaemonCall::Configure(Box::new(Membership { batch_id, id, nodes, replicas, ca_certificate, private_key }))
         };
-        self.call_all::<()>(|id| configure(id, &[])).await?;
-        self.connectivity.unreached = self.call_all(|_| Call::Probe).await?;
-        let replicas = self.connectivity.choose(placement)?;
-        self.call_all::<()>(|id| configure(id, &replicas)).await?;
+        self.call_all::<()>(|id| configure_call(id, &[])).await?;
+        self.connectivity.unreachable_peers = self.call_all(|_| DaemonCall::Probe).await?;
+        let replicas = self.connectivity.choose_replicas(placement)?;
+        self.call_all::<()>(|id| configure_call(id, &replicas)).await?;
         self.replicas = replicas;
         for id in self.connectivity.ids() {
-            if let Some(problem) = self.problem_reaching(id) {
+            if let Some(error) = self.replica_connection_error(id) {
                 report(&printable(&format!(
-                    "{} runs no tasks until the manager replicas can connect to it: {problem} (if a firewall blocks them, set \
+                    "{} runs no tasks until the manager replicas can connect to it: {error} (if a firewall blocks them, set \
                      [scheduler] ports to an open port; behind NAT, set the host's 'advertise' key)",
                     self.connectivity.host(id)
                 )));
             }
         }
-        if let ([only], [_, _, ..]) = (&self.replicas[..], &self.members[..]) {
-            let host = printable(self.connectivity.host(*only));
+        if let ([only_replica], [_, _, ..]) = (&self.replicas[..], &self.handles[..]) {
+            let host = printable(self.connectivity.host(*only_replica));
             report(&format!(
                 "{host} is the only manager replica: there is no failover, so the batch pauses whenever that host is down"
             ));
@@ -168,61 +175,63 @@ impl Daemons {
         Ok(())
     }
 
-    fn problem_reaching(&self, id: NodeId) -> Option<&String> {
-        self.replicas.iter().find_map(|replica| self.connectivity.problem(*replica, id))
+    /// Returns the first error that any replica got when connecting to daemon `id`.
+    fn replica_connection_error(&self, id: NodeId) -> Option<&String> {
+        self.replicas.iter().find_map(|replica| self.connectivity.connection_error(*replica, id))
     }
 
-    /// Returns the hosts whose agents every replica can adopt.
+    /// Returns the hosts that every replica can reach, so that any leader can adopt their agents.
     pub(super) fn reachable_hosts(&self, cluster: &Cluster) -> Vec<String> {
-        let ids = self.connectivity.ids().filter(|id| self.problem_reaching(*id).is_none());
-        let daemons: Vec<&str> = ids.map(|id| self.connectivity.host(id)).collect();
-        let logins = login_nodes(cluster);
-        let is_reachable = |name: &&str| daemons.contains(&logins.get(*name).map_or(name, |login| &login.name));
+        let ids = self.connectivity.ids().filter(|id| self.replica_connection_error(*id).is_none());
+        let reachable_daemons: Vec<&str> = ids.map(|id| self.connectivity.host(id)).collect();
+        let login_nodes_by_host = login_nodes(cluster);
+        let is_reachable =
+            |name: &&str| reachable_daemons.contains(&login_nodes_by_host.get(*name).map_or(name, |login| &login.name));
         cluster.names().filter(is_reachable).map(str::to_owned).collect()
     }
 
-    /// Returns the replica that receives uploads, and copies them to the others.
+    /// Returns the host of the replica that receives uploads and copies them to the other replicas.
     pub(super) fn first_replica(&self) -> &str {
         self.connectivity.host(self.replicas[0])
     }
 
-    pub(super) async fn upload(&mut self, sources: &[Source]) -> Result<(), Error> {
-        let Member { host, connection, .. } = &mut self.members[usize::from(self.replicas[0]) - 1];
-        connection.lock().await.upload(sources).await.map_err(|problem| failed(host, &problem))
+    pub(super) async fn upload(&mut self, entries: &[UploadEntry]) -> Result<(), Error> {
+        let DaemonHandle { host, connection, .. } = &mut self.handles[usize::from(self.replicas[0]) - 1];
+        connection.lock().await.upload(entries).await.map_err(|error| host_error(host, &error))
     }
 
-    /// Returns how many bytes of the agent were sent to each host.
-    pub(super) fn sent_bytes(&self) -> impl Iterator<Item = (&str, u64)> {
-        self.members.iter().map(|member| (member.host.name.as_str(), member.sent_bytes))
+    /// Returns the size of the agent upload to each host.
+    pub(super) fn agent_upload_bytes(&self) -> impl Iterator<Item = (&str, u64)> {
+        self.handles.iter().map(|handle| (handle.host.name.as_str(), handle.agent_upload_bytes))
     }
 
-    /// Makes the configuration durable, and returns the record that commits the handover.
-    pub(super) async fn stage(&mut self, cluster: &Cluster) -> Result<Detached, Error> {
-        self.call_all::<()>(|_| Call::Stage).await?;
-        Ok(self.record(cluster))
+    /// Persists the configuration on all daemons. Returns the record that must be written to commit the handover.
+    pub(super) async fn stage(&mut self, cluster: &Cluster) -> Result<DetachRecord, Error> {
+        self.call_all::<()>(|_| DaemonCall::Stage).await?;
+        Ok(self.detach_record(cluster))
     }
 
-    /// Returns what a client needs to find these daemons again.
-    pub(super) fn record(&self, cluster: &Cluster) -> Detached {
-        let hosts = |are_replicas: bool| {
-            let members =
-                self.connectivity.ids().zip(&self.members).filter(|(id, _)| self.replicas.contains(id) == are_replicas);
-            members.map(|(_, member)| member.host.clone()).collect()
+    /// Returns the record with which a client can find these daemons later.
+    pub(super) fn detach_record(&self, cluster: &Cluster) -> DetachRecord {
+        let hosts_by_role = |is_replica: bool| {
+            let handles =
+                self.connectivity.ids().zip(&self.handles).filter(|(id, _)| self.replicas.contains(id) == is_replica);
+            handles.map(|(_, handle)| handle.host.clone()).collect()
         };
-        let replicas = hosts(true);
-        let workers = hosts(false);
+        let replicas = hosts_by_role(true);
+        let workers = hosts_by_role(false);
         let ssh = cluster.ssh.clone();
-        Detached { replicas, workers, ssh, secret: self.secret, adopted: None, protocol: Protocol::Raft }
+        DetachRecord { replicas, workers, ssh, secret: self.secret, adopted_id: None, protocol: DaemonProtocol::Raft }
     }
 
-    /// Tells the daemons that the handover is committed.
+    /// Notifies the daemons that the handover is committed.
     pub(super) async fn activate(&mut self) -> Result<(), Error> {
-        self.call_all::<bool>(|_| Call::Start).await.map(drop)
+        self.call_all::<bool>(|_| DaemonCall::Start).await.map(drop)
     }
 
-    /// Returns the hosts that may still have files.
+    /// Removes all daemons. Returns the hosts on which the removal failed, which may still have files.
     pub(super) async fn remove(&mut self) -> Vec<String> {
-        let replies = self.call_each::<()>(|_| Call::Remove).await;
+        let replies = self.call_each::<()>(|_| DaemonCall::Remove).await;
         replies.into_iter().zip(self.hosts()).filter_map(|(reply, host)| reply.is_err().then_some(host)).collect()
     }
 
@@ -230,80 +239,88 @@ impl Daemons {
         self.connectivity.hosts.clone()
     }
 
-    /// Makes a call on all daemons at once. Each gets its call even if another fails.
+    /// Calls all daemons concurrently, and returns the first error after all calls have finished.
     async fn call_all<T: DeserializeOwned + Send + 'static>(
         &mut self,
-        call: impl Fn(NodeId) -> Call,
+        make_call: impl Fn(NodeId) -> DaemonCall,
     ) -> Result<Vec<T>, Error> {
-        let replies = self.call_each(call).await.into_iter().zip(&self.members);
-        replies.map(|(reply, member)| reply.map_err(|problem| failed(&member.host, &problem))).collect()
+        let replies = self.call_each(make_call).await.into_iter().zip(&self.handles);
+        replies.map(|(reply, handle)| reply.map_err(|error| host_error(&handle.host, &error))).collect()
     }
 
     async fn call_each<T: DeserializeOwned + Send + 'static>(
         &mut self,
-        call: impl Fn(NodeId) -> Call,
+        make_call: impl Fn(NodeId) -> DaemonCall,
     ) -> Vec<Result<T, CallError>> {
         let mut calls = JoinSet::new();
-        for (id, member) in self.connectivity.ids().zip(std::mem::take(&mut self.members)) {
-            let call = call(id);
+        for (id, handle) in self.connectivity.ids().zip(std::mem::take(&mut self.handles)) {
+            let call = make_call(id);
             calls.spawn(async move {
-                let reply = member.connection.lock().await.call(&call).await;
-                (id, reply, member)
+                let reply = handle.connection.lock().await.call(&call).await;
+                (id, reply, handle)
             });
         }
-        let mut finished = calls.join_all().await;
-        titan_collections::sort_by_key(&mut finished, |(id, ..)| *id);
-        let (replies, members): (Vec<Result<T, CallError>>, _) =
-            finished.into_iter().map(|(_, reply, member)| (reply, member)).unzip();
-        self.members = members;
+        let mut results = calls.join_all().await;
+        titan_collections::sort_by_key(&mut results, |(id, ..)| *id);
+        let (replies, handles): (Vec<Result<T, CallError>>, _) =
+            results.into_iter().map(|(_, reply, handle)| (reply, handle)).unzip();
+        self.handles = handles;
         replies
     }
 }
 
-impl Member {
+impl DaemonHandle {
     pub(super) async fn start(
-        connector: &Connector,
+        connector: &DaemonConnector,
         host: Host,
         secret: u64,
         ports: Option<Ports>,
     ) -> Result<Self, CallError> {
         let mut connection = connector.connect(&host, &daemon_name(secret, &host.name)).await?;
-        let advertised = host.advertise().and_then(|it| it.port).map(|port| Ports { first: port, last: port });
-        let listening: Listening = connection.call(&Call::Listen { ports: ports.or(advertised) }).await?;
-        let skew_ms = i128::from(listening.now_ms) - i128::from(now_ms());
-        let sent_bytes = connection.link.stats.sent_bytes.unwrap_or(0);
+        let advertised_ports =
+            host.advertise().and_then(|advertise| advertise.port).map(|port| Ports { first: port, last: port });
+        let listener: ListenerInfo = connection.call(&DaemonCall::Listen { ports: ports.or(advertised_ports) }).await?;
+        let skew_ms = i128::from(listener.now_ms) - i128::from(now_ms());
+        let agent_upload_bytes = connection.link.stats.sent_bytes.unwrap_or(0);
         let connection = Arc::new(Mutex::new(connection));
         let mut keepalive = JoinSet::new();
-        keepalive.spawn(boxed(keep_alive(Arc::clone(&connection))));
-        Ok(Self { host, connection, _keepalive: keepalive, sent_bytes, listening, skew_ms })
+        keepalive.spawn(boxed(send_keepalives(Arc::clone(&connection))));
+        Ok(Self { host, connection, _keepalive: keepalive, agent_upload_bytes, listener, skew_ms })
     }
 
-    pub(super) fn node(&self, secret: u64, certificate: &[u8]) -> Node {
-        let Listening { addresses, port, .. } = &self.listening;
+    pub(super) fn node(&self, secret: u64, certificate: &[u8]) -> DaemonNode {
+        let ListenerInfo { addresses, port, .. } = &self.listener;
         let addresses = match self.host.advertise() {
             Some(advertise) => vec![(advertise.host, advertise.port.unwrap_or(*port))],
             None => addresses.iter().map(|address| (address.to_string(), *port)).collect(),
         };
         let host = self.host.name.clone();
-        let daemon = daemon_name(secret, &self.host.name);
-        Node { host, daemon, addresses, port: *port, certificate: certificate.to_vec(), own_authority: None }
+        let daemon_name = daemon_name(secret, &self.host.name);
+        DaemonNode {
+            host,
+            daemon_name,
+            addresses,
+            port: *port,
+            certificate: certificate.to_vec(),
+            own_ca_certificate: None,
+        }
     }
 
-    fn describe_skew(&self) -> Option<String> {
-        describe_skew(&self.host.name, self.skew_ms)
+    fn clock_skew_warning(&self) -> Option<String> {
+        format_skew_warning(&self.host.name, self.skew_ms)
     }
 }
 
-async fn keep_alive(connection: Arc<Mutex<Connection>>) {
+async fn send_keepalives(connection: Arc<Mutex<DaemonConnection>>) {
     loop {
         sleep(KEEPALIVE_INTERVAL).await;
-        if wire::send(&mut *connection.lock().await.link.writer, &Call::KeepAlive).await.is_err() {
+        if wire::send(&mut *connection.lock().await.link.writer, &DaemonCall::KeepAlive).await.is_err() {
             return;
         }
     }
 }
 
-fn describe_skew(host: &str, skew_ms: i128) -> Option<String> {
+fn format_skew_warning(host: &str, skew_ms: i128) -> Option<String> {
     let skew = Duration::from_secs((skew_ms.unsigned_abs() / 1000) as u64);
     let direction = if skew_ms > 0 { "ahead of" } else { "behind" };
     (skew > MAX_CLOCK_SKEW).then(|| {
@@ -316,8 +333,8 @@ fn describe_skew(host: &str, skew_ms: i128) -> Option<String> {
     })
 }
 
-fn failed(host: &Host, problem: &dyn std::error::Error) -> Error {
-    Error::local(format!("{}: {problem}", printable(&host.name)))
+fn host_error(host: &Host, error: &dyn std::error::Error) -> Error {
+    Error::local(format!("{}: {error}", printable(&host.name)))
 }
 
 #[cfg(test)]
@@ -325,11 +342,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_large_clock_skew_is_reported_with_its_direction() {
+    fn only_large_clock_skew_is_reported_with_direction() {
         let limit_ms = MAX_CLOCK_SKEW.as_millis() as i128;
-        assert_eq!([0, limit_ms, -limit_ms].map(|skew_ms| describe_skew("a", skew_ms)), [None, None, None]);
-        assert!(describe_skew("a", limit_ms + 1_000).unwrap().contains(" ahead of the local one"));
-        assert!(describe_skew("a", -limit_ms - 1_000).unwrap().contains(" behind the local one"));
-        assert!(describe_skew("a", u64::MAX.into()).unwrap().starts_with("clock skew: the clock of a is "));
+        assert_eq!([0, limit_ms, -limit_ms].map(|skew_ms| format_skew_warning("a", skew_ms)), [None, None, None]);
+        assert!(format_skew_warning("a", limit_ms + 1_000).unwrap().contains(" ahead of the local one"));
+        assert!(format_skew_warning("a", -limit_ms - 1_000).unwrap().contains(" behind the local one"));
+        assert!(format_skew_warning("a", u64::MAX.into()).unwrap().starts_with("clock skew: the clock of a is "));
     }
 }

@@ -1,4 +1,5 @@
-//! Copies the replicated log of a detached batch into a local spool, over as many connections as it takes.
+//! Downloads the replicated log of a detached batch into the local spool, and reconnects whenever the connection is
+//! lost.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -7,106 +8,113 @@ use std::{fs, io};
 
 use titan_collections::{SortedMap, SortedSet};
 use titan_config::Error;
-use titan_engine::driver::follower::{Cursor, Downloaded};
+use titan_engine::driver::follower::{DownloadCursor, DownloadEvent};
 use titan_engine::driver::notification::Notification;
-use titan_engine::driver::{Ended, Observer};
-use titan_engine::run::Ready;
-use titan_engine::sinks::Reporter;
-use titan_manager::Record as ManagerRecord;
-use titan_manager::journal::{Entry, Past};
+use titan_engine::driver::{BatchObserver, RunReport};
+use titan_engine::run::PreparedBatch;
+use titan_engine::sinks::ResultReporter;
+use titan_manager::ManagerRecord;
+use titan_manager::journal::{JournalEntry, RecoveredState};
 use titan_proto::id::AttemptId;
-use titan_store::detached::Detached;
-use titan_store::ending::Endings;
+use titan_store::detached::DetachRecord;
+use titan_store::shutdown::ShutdownReceiver;
 use titan_store::spool::Spool;
-use titan_store::spool::arrivals::Writer;
+use titan_store::spool::writer::SpoolWriter;
 use titan_store::{checkpoints, disk};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
-use super::Client;
-use super::replicas::{Item, Replicas, Unavailable};
-use crate::record::{Record, ended_attempt, result_of};
+use super::BatchClient;
+use super::replicas::{FollowEvent, ReplicaGroup, ReplicaGroupError};
+use crate::record::{RecordHeader, finished_attempt, referenced_result};
 
-/// Maximum number of items between the connection and the spool.
-pub(super) const MAX_QUEUED: usize = 32;
-/// The entries that one failure causes, the end of its task among them, are spread over at most this many records.
-const MAX_RECORDS_PER_EVENT: u32 = 8;
+/// Capacity of the channel between the connection and the spool writer.
+pub(super) const MAX_QUEUED_EVENTS: usize = 32;
+/// Maximum number of records that the entries for one failed attempt can span, including the entry that finishes its
+/// task.
+const MAX_RECORDS_PER_FAILURE: u32 = 8;
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
-impl Client {
-    /// Delivers the results of a detached batch until it has finished, or a signal arrives.
+impl BatchClient {
+    /// Downloads and delivers the results of a detached batch, until the batch finishes or a signal arrives.
     pub async fn download(
         &self,
-        detached: &Detached,
-        ready: Ready<'_>,
-        observer: &mut dyn Observer,
-        reporter: Box<dyn Reporter>,
-        endings: &mut Endings,
-    ) -> Result<Ended, Error> {
-        let replicas = self.replicas(detached)?;
-        let spool = ready.directory().spool();
-        spool.prepare()?;
-        // The log has all bytes of unfinished results, including those that this machine received before the handover.
-        spool.remove_parts();
-        let assembler =
-            Assembler { is_live: ready.batch().printing.tasks.is_live(), ..Assembler::new(&spool, ready.past()) };
-        // Each queued item may stand for large results in the spool.
-        let (sender, downloaded) = mpsc::channel(1);
-        let has_checkpoints = ready.batch().has_checkpoints();
+        detach_record: &DetachRecord,
+        prepared: PreparedBatch<'_>,
+        observer: &mut dyn BatchObserver,
+        reporter: Box<dyn ResultReporter>,
+        shutdown: &mut ShutdownReceiver,
+    ) -> Result<RunReport, Error> {
+        let replicas = self.replica_group(detach_record)?;
+        let spool = prepared.directory().spool();
+        spool.create_dir()?;
+        // The replicated log has every byte of the unfinished results, including bytes that this machine received
+        // before the handover.
+        spool.remove_partials();
+        let assembler = ResultAssembler {
+            is_live_output: prepared.batch().output.mode.is_live(),
+            ..ResultAssembler::new(&spool, prepared.recovered())
+        };
+        // The capacity is 1 because each queued message may correspond to large results in the spool.
+        let (sender, receiver) = mpsc::channel(1);
+        let has_checkpoints = prepared.batch().has_checkpoints();
         let fetch = async {
-            let Err(error) = self.fetch(&*replicas, assembler, &sender).await;
-            let _ = sender.send(Downloaded::Failed(error)).await;
+            let Err(error) = self.fetch_log(&*replicas, assembler, &sender).await;
+            let _ = sender.send(DownloadEvent::WriteFailed(error)).await;
             std::future::pending().await
         };
-        let ended = tokio::select! {
-            ended = ready.download(observer, reporter, downloaded, endings) => ended?,
+        let report = tokio::select! {
+            report = prepared.download(observer, reporter, receiver, shutdown) => report?,
             never = fetch => never,
         };
-        if has_checkpoints && ended.verdict.is_some() && ended.ending.is_none() {
+        if has_checkpoints && report.completion.is_some() && report.shutdown_reason.is_none() {
             match self.replace_checkpoints(&*replicas).await {
-                // The batch stays on its hosts, so another download can try again.
-                Err(problem) if ended.verdict.is_some_and(|verdict| verdict.failed + verdict.cancelled > 0) => {
+                // Failing keeps the batch on its hosts, so that another download can retry.
+                Err(error)
+                    if report.completion.is_some_and(|completion| completion.failed + completion.cancelled > 0) =>
+                {
                     return Err(Error::hosts(format!(
-                        "cannot download the checkpoints of the unfinished tasks: {problem}"
+                        "cannot download the checkpoints of the unfinished tasks: {error}"
                     )));
                 }
                 _ => {}
             }
         }
-        Ok(ended)
+        Ok(report)
     }
 
-    /// Replaces the checkpoints in the batch directory, which are as old as the handover, with those of the hosts.
-    async fn replace_checkpoints(&self, replicas: &dyn Replicas) -> Result<(), Unavailable> {
-        let current = self.batch.path.join(checkpoints::DIRECTORY);
-        let new = current.with_added_extension("new");
-        let _ = fs::remove_dir_all(&new);
-        replicas.checkpoints(&new).await?;
-        let _ = fs::remove_dir_all(&current);
-        disk::sync_files(fs::read_dir(&new)?.flatten().map(|file| file.path()).collect::<Vec<_>>().iter())?;
-        Ok(fs::rename(&new, &current)?)
+    /// Replaces the local checkpoints, which date from the handover, with the current ones from the hosts.
+    async fn replace_checkpoints(&self, replicas: &dyn ReplicaGroup) -> Result<(), ReplicaGroupError> {
+        let checkpoints_dir = self.batch.path.join(checkpoints::CHECKPOINTS_DIR);
+        let staging_dir = checkpoints_dir.with_added_extension("new");
+        let _ = fs::remove_dir_all(&staging_dir);
+        replicas.download_checkpoints(&staging_dir).await?;
+        let _ = fs::remove_dir_all(&checkpoints_dir);
+        disk::sync_files(fs::read_dir(&staging_dir)?.flatten().map(|file| file.path()).collect::<Vec<_>>().iter())?;
+        Ok(fs::rename(&staging_dir, &checkpoints_dir)?)
     }
 
-    /// Fails only if the spool cannot be written.
-    async fn fetch(
+    /// Follows the replicated log indefinitely, and reconnects with backoff. Fails only if the spool cannot be written.
+    async fn fetch_log(
         &self,
-        replicas: &dyn Replicas,
-        mut assembler: Assembler,
-        to: &mpsc::Sender<Downloaded>,
+        replicas: &dyn ReplicaGroup,
+        mut assembler: ResultAssembler,
+        output: &mpsc::Sender<DownloadEvent>,
     ) -> io::Result<Infallible> {
         let mut backoff = MIN_BACKOFF;
         loop {
-            let (sender, items) = mpsc::channel(MAX_QUEUED);
+            let (sender, events) = mpsc::channel(MAX_QUEUED_EVENTS);
             let started = Instant::now();
-            let following = replicas.follow(assembler.next, sender);
-            let (ended, ()) = tokio::try_join!(async { Ok(following.await) }, self.store(items, &mut assembler, to))?;
-            let _ = match ended {
+            let follow = replicas.follow(assembler.next_position, sender);
+            let (follow_result, ()) =
+                tokio::try_join!(async { Ok(follow.await) }, self.store_events(events, &mut assembler, output))?;
+            let _ = match follow_result {
                 Ok(()) => Ok(()),
-                Err(Unavailable::Gone) => to.send(Downloaded::Lost).await,
+                Err(ReplicaGroupError::BatchRemoved) => output.send(DownloadEvent::BatchLost).await,
                 Err(error) => {
-                    let problem = error.to_string();
-                    to.send(Downloaded::Notification(Notification::ManagersUnreachable { problem })).await
+                    let reason = error.to_string();
+                    output.send(DownloadEvent::Notification(Notification::ManagersUnreachable { reason })).await
                 }
             };
             backoff = if started.elapsed() > MAX_BACKOFF / 2 { MIN_BACKOFF } else { (backoff * 2).min(MAX_BACKOFF) };
@@ -114,81 +122,89 @@ impl Client {
         }
     }
 
-    async fn store(
+    async fn store_events(
         &self,
-        mut items: mpsc::Receiver<Item>,
-        assembler: &mut Assembler,
-        to: &mpsc::Sender<Downloaded>,
+        mut events: mpsc::Receiver<FollowEvent>,
+        assembler: &mut ResultAssembler,
+        output: &mpsc::Sender<DownloadEvent>,
     ) -> io::Result<()> {
-        while let Some(item) = items.recv().await {
-            let downloaded = match item {
-                Item::Record(record, body) => {
-                    assembler.add(record, &body)?.map(|(entries, cursor)| Downloaded::Entries { entries, cursor })
-                }
-                Item::Notification(notification) => Some(Downloaded::Notification(notification)),
-                Item::UpToDate => Some(Downloaded::Notification(Notification::UpToDate)),
-                Item::Status(live) => {
-                    Detached::cache_status(&self.batch.path, &live);
-                    live.blocked.map(|reason| Downloaded::Notification(Notification::Blocked { reason }))
+        while let Some(event) = events.recv().await {
+            let message = match event {
+                FollowEvent::Record(header, body) => assembler
+                    .add_record(header, &body)?
+                    .map(|(entries, cursor)| DownloadEvent::Entries { entries, cursor }),
+                FollowEvent::Notification(notification) => Some(DownloadEvent::Notification(notification)),
+                FollowEvent::UpToDate => Some(DownloadEvent::Notification(Notification::DownloadCaughtUp)),
+                FollowEvent::Status(progress) => {
+                    DetachRecord::cache_status(&self.batch.path, &progress);
+                    progress.blocked_reason.map(|reason| DownloadEvent::Notification(Notification::Blocked { reason }))
                 }
             };
-            if let Some(downloaded) = downloaded {
-                let _ = to.send(downloaded).await;
+            if let Some(message) = message {
+                let _ = output.send(message).await;
             }
         }
         Ok(())
     }
 }
 
-/// Assembles results from records, and keeps track of where a later download must start.
-pub(super) struct Assembler {
-    writer: Writer,
+/// Assembles results from log records, and tracks the position from which a later download must resume.
+pub(super) struct ResultAssembler {
+    writer: SpoolWriter,
     /// The position of the first record of each unfinished result.
-    unfinished: SortedMap<AttemptId, u64>,
-    /// Failed attempts whose output may still become the result of their task, and for how many more records.
-    failed: VecDeque<(AttemptId, u32)>,
+    unfinished_results: SortedMap<AttemptId, u64>,
+    /// Failed attempts whose output may still become the result of their task, each with the number of records after
+    /// which the output is discarded.
+    failed_attempts: VecDeque<(AttemptId, u32)>,
     /// Entries before this position were applied by an earlier download.
-    applied: u64,
-    /// Failures that the user has retried. Their tasks are open again, and must not get these results.
-    retried: SortedSet<AttemptId>,
-    /// True if unfinished results are printed, so that even small ones must be in the spool.
-    is_live: bool,
-    pub(super) next: u64,
+    first_unapplied_position: u64,
+    /// Failed attempts that the user has retried. Their tasks have been reopened, and must not receive these old
+    /// results.
+    retried_attempts: SortedSet<AttemptId>,
+    /// Whether output is printed while tasks run, in which case even small partial results must be flushed to the
+    /// spool.
+    is_live_output: bool,
+    pub(super) next_position: u64,
 }
 
-impl Assembler {
-    pub(super) fn new(spool: &Spool, past: &Past) -> Self {
-        let (next, applied) = past.downloaded;
+impl ResultAssembler {
+    pub(super) fn new(spool: &Spool, recovered: &RecoveredState) -> Self {
+        let (next_position, first_unapplied_position) = recovered.download_positions;
         Self {
             writer: spool.writer(u64::MAX, usize::MAX),
-            unfinished: SortedMap::new(),
-            retried: past.retried_attempts.clone(),
-            failed: VecDeque::new(),
-            applied,
-            is_live: false,
-            next,
+            unfinished_results: SortedMap::new(),
+            retried_attempts: recovered.retried_attempts.clone(),
+            failed_attempts: VecDeque::new(),
+            first_unapplied_position,
+            is_live_output: false,
+            next_position,
         }
     }
 
-    /// Completes or discards the result of an attempt that has ended. Only a result that is `is_new` is sure to be whole.
-    fn finish_result(&mut self, entry: &Entry, is_new: bool) -> io::Result<()> {
-        let (Entry::Manager { record, .. }, Some(attempt)) = (entry, ended_attempt(entry)) else { return Ok(()) };
-        let expected = match record {
+    /// Completes or discards the result of the attempt that `entry` finishes, if any.
+    ///
+    /// The checksum is verified only if the entry `is_new`. The result of an entry that was already applied may have
+    /// been downloaded again only in part.
+    fn finish_result(&mut self, entry: &JournalEntry, is_new: bool) -> io::Result<()> {
+        let (JournalEntry::Manager { record, .. }, Some(attempt)) = (entry, finished_attempt(entry)) else {
+            return Ok(());
+        };
+        let expected_summary = match record {
             ManagerRecord::AttemptFailed { .. } => {
-                self.failed.push_back((attempt, MAX_RECORDS_PER_EVENT));
+                self.failed_attempts.push_back((attempt, MAX_RECORDS_PER_FAILURE));
                 return Ok(());
             }
-            ManagerRecord::Kept(kept) => Some(kept.summary),
-            ManagerRecord::Ended { summary, .. } => *summary,
+            ManagerRecord::ResultAccepted(result) => Some(result.summary),
+            ManagerRecord::TaskFinished { summary, .. } => *summary,
             _ => None,
         };
-        match expected.filter(|_| is_new && self.writer.received(attempt) > 0) {
+        match expected_summary.filter(|_| is_new && self.writer.received_bytes(attempt) > 0) {
             Some(summary) if !self.writer.finish(attempt, summary)? => {
                 return Err(io::Error::other(format!(
                     "the result of attempt {attempt} in the replicated log is corrupt"
                 )));
             }
-            None if result_of(entry).is_some() => drop(self.writer.end(attempt)?),
+            None if referenced_result(entry).is_some() => drop(self.writer.finish_unchecked(attempt)?),
             _ => {}
         }
         self.discard(attempt);
@@ -196,149 +212,202 @@ impl Assembler {
     }
 
     fn discard(&mut self, attempt: AttemptId) {
-        self.unfinished.remove(&attempt);
+        self.unfinished_results.remove(&attempt);
         self.writer.abandon(attempt);
     }
 
-    /// Takes the next record. Returns its entries once the results that they refer to are in the spool.
-    pub(super) fn add(&mut self, record: Record, body: &[u8]) -> io::Result<Option<(Vec<Entry>, Cursor)>> {
-        let position = self.next;
-        self.next += 1;
-        let mut entries = match record {
-            Record::Empty => return Ok(None),
-            Record::Entries(entries) => entries,
-            Record::Output { attempt, offset } => {
-                self.unfinished.entry(attempt).or_insert(position);
-                self.writer.add_part(attempt, offset, body)?;
-                if self.is_live {
-                    self.writer.settle();
+    /// Processes the next record. If it contains journal entries, returns them with the new cursor, after writing the
+    /// results that they refer to into the spool.
+    pub(super) fn add_record(
+        &mut self,
+        header: RecordHeader,
+        body: &[u8],
+    ) -> io::Result<Option<(Vec<JournalEntry>, DownloadCursor)>> {
+        let position = self.next_position;
+        self.next_position += 1;
+        let mut entries = match header {
+            RecordHeader::Empty => return Ok(None),
+            RecordHeader::Entries(entries) => entries,
+            RecordHeader::Output { attempt, offset } => {
+                self.unfinished_results.entry(attempt).or_insert(position);
+                self.writer.append_at(attempt, offset, body)?;
+                if self.is_live_output {
+                    self.writer.flush();
                 }
                 return Ok(None);
             }
         };
         for entry in &entries {
-            self.finish_result(entry, position >= self.applied)?;
+            self.finish_result(entry, position >= self.first_unapplied_position)?;
         }
-        self.failed.iter_mut().for_each(|(_, records_left)| *records_left -= 1);
-        while let Some((attempt, _)) = self.failed.pop_front_if(|(_, records_left)| *records_left == 0) {
+        self.failed_attempts.iter_mut().for_each(|(_, remaining_records)| *remaining_records -= 1);
+        while let Some((attempt, _)) =
+            self.failed_attempts.pop_front_if(|(_, remaining_records)| *remaining_records == 0)
+        {
             self.discard(attempt);
         }
-        if position < self.applied {
-            // The end of a task is ignored unless its result was lost locally, and the task reopened.
+        if position < self.first_unapplied_position {
+            // An earlier download applied these entries. Replay only those that finish a task with a result: they are
+            // ignored unless the result was lost locally and the task was reopened.
             entries.retain(|entry| {
-                result_of(entry).is_some()
-                    && ended_attempt(entry).is_some_and(|attempt| !self.retried.contains(&attempt))
+                referenced_result(entry).is_some()
+                    && finished_attempt(entry).is_some_and(|attempt| !self.retried_attempts.contains(&attempt))
             });
         }
-        let from = self.unfinished.values().copied().min().unwrap_or(self.next);
-        Ok(Some((entries, Cursor { from, until: self.next.max(self.applied) })))
+        let results_position = self.unfinished_results.values().copied().min().unwrap_or(self.next_position);
+        Ok(Some((
+            entries,
+            DownloadCursor {
+                results_position,
+                entries_position: self.next_position.max(self.first_unapplied_position),
+            },
+        )))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use titan_manager::{HostId, Kept};
+    use titan_manager::{AcceptedResult, HostId};
     use titan_proto::id::{Epoch, JobId, TaskId};
     use titan_proto::message::ResultSummary;
-    use titan_store::spool::spool_of;
+    use titan_store::spool::batch_spool;
 
     use super::*;
+
+    const LOG_START: DownloadCursor = DownloadCursor { results_position: 0, entries_position: 0 };
+    const IS_SYNCED: bool = true;
 
     fn attempt(number: u32) -> AttemptId {
         AttemptId { epoch: Epoch(1), number }
     }
 
-    fn output(number: u32, offset: u64, body: &str) -> (Record, &str) {
-        (Record::Output { attempt: attempt(number), offset }, body)
+    fn output_record(number: u32, offset: u64, body: &str) -> (RecordHeader, &str) {
+        (RecordHeader::Output { attempt: attempt(number), offset }, body)
     }
 
-    fn kept(number: u32) -> Entry {
+    fn result_accepted(number: u32) -> JournalEntry {
         let task = TaskId { job: JobId(0), index: number };
-        let result = if number == 1 { b"one" } else { b"two" };
-        let summary = ResultSummary { bytes: 3, crc: crc32fast::hash(result), compute_us: 0 };
-        let kept = Kept { task, attempt: attempt(number), host: HostId(0), process: None, summary };
-        Entry::Manager { record: ManagerRecord::Kept(kept), at_ms: 0 }
+        let content = if number == 1 { b"one" } else { b"two" };
+        let summary = ResultSummary { bytes: 3, crc: crc32fast::hash(content), compute_us: 0 };
+        let accepted = AcceptedResult { task, attempt: attempt(number), host: HostId(0), process: None, summary };
+        JournalEntry::Manager { record: ManagerRecord::ResultAccepted(accepted), at_ms: 0 }
     }
 
-    fn entries(entries: &[Entry]) -> (Record, &'static str) {
-        (Record::Entries(entries.to_vec()), "")
+    fn entries_record(entries: &[JournalEntry]) -> (RecordHeader, &'static str) {
+        (RecordHeader::Entries(entries.to_vec()), "")
     }
 
-    type Added = (Vec<Entry>, Cursor);
+    type EntriesAndCursor = (Vec<JournalEntry>, DownloadCursor);
 
-    /// Downloads a log from a cursor on. Returns the entries and cursors, and the results of attempts 1 and 2.
-    fn download(log: &[(Record, &str)], from: u64, until: u64) -> (Vec<Added>, [Option<String>; 2]) {
+    /// Downloads `log`, resuming from `cursor`. Returns the entries and the new cursor for each record that has
+    /// entries, and the results of attempts 1 and 2.
+    fn download(log: &[(RecordHeader, &str)], cursor: DownloadCursor) -> (Vec<EntriesAndCursor>, [Option<String>; 2]) {
+        let DownloadCursor { results_position, entries_position } = cursor;
         let directory = tempfile::tempdir().unwrap();
-        let mut past = Past::default();
-        let spool = spool_of(directory.path());
-        spool.prepare().unwrap();
-        past.add(Entry::Downloaded { from, until }, true);
-        let mut assembler = Assembler::new(&spool, &past);
-        let rest = log[assembler.next as usize..].iter().cloned();
-        let added = rest.filter_map(|(record, body)| assembler.add(record, body.as_bytes()).unwrap()).collect();
-        let result = |number| spool.open_part(attempt(number)).unwrap().map(|part| io::read_to_string(part).unwrap());
-        (added, [1, 2].map(result))
+        let mut recovered = RecoveredState::default();
+        let spool = batch_spool(directory.path());
+        spool.create_dir().unwrap();
+        recovered.add(JournalEntry::Downloaded { results_position, entries_position }, IS_SYNCED);
+        let mut assembler = ResultAssembler::new(&spool, &recovered);
+        let remaining_log = log[assembler.next_position as usize..].iter().cloned();
+        let steps =
+            remaining_log.filter_map(|(header, body)| assembler.add_record(header, body.as_bytes()).unwrap()).collect();
+        let read_result =
+            |number| spool.open_partial(attempt(number)).unwrap().map(|file| io::read_to_string(file).unwrap());
+        (steps, [1, 2].map(read_result))
     }
 
-    fn interleaved() -> [(Record, &'static str); 6] {
-        let first = entries(&[Entry::CancelRequested, kept(1)]);
-        let second = entries(&[kept(2)]);
-        [(Record::Empty, ""), output(1, 0, "one"), output(2, 0, "tw"), first, output(2, 2, "o"), second]
+    fn interleaved_log() -> [(RecordHeader, &'static str); 6] {
+        let first = entries_record(&[JournalEntry::CancelRequested, result_accepted(1)]);
+        let second = entries_record(&[result_accepted(2)]);
+        [
+            (RecordHeader::Empty, ""),
+            output_record(1, 0, "one"),
+            output_record(2, 0, "tw"),
+            first,
+            output_record(2, 2, "o"),
+            second,
+        ]
     }
 
     #[test]
-    fn the_cursor_stays_at_the_first_record_of_an_unfinished_result() {
-        let (added, results) = download(&interleaved(), 0, 0);
-        let first = (vec![Entry::CancelRequested, kept(1)], Cursor { from: 2, until: 4 });
-        assert_eq!(added, [first, (vec![kept(2)], Cursor { from: 6, until: 6 })]);
+    fn cursor_stays_at_start_of_unfinished_result() {
+        let (steps, results) = download(&interleaved_log(), LOG_START);
+        let first = (
+            vec![JournalEntry::CancelRequested, result_accepted(1)],
+            DownloadCursor { results_position: 2, entries_position: 4 },
+        );
+        assert_eq!(
+            steps,
+            [first, (vec![result_accepted(2)], DownloadCursor { results_position: 6, entries_position: 6 })]
+        );
         assert_eq!(results, [Some("one".to_owned()), Some("two".to_owned())]);
     }
 
     #[test]
-    fn a_resumed_download_completes_its_results_and_repeats_only_the_ends_of_tasks() {
-        let (added, [_, second]) = download(&interleaved(), 2, 4);
-        assert_eq!(added[0], (vec![kept(1)], Cursor { from: 2, until: 4 }));
+    fn resumed_download_completes_results_and_replays_only_result_entries() {
+        let (steps, [_, second]) =
+            download(&interleaved_log(), DownloadCursor { results_position: 2, entries_position: 4 });
+        assert_eq!(steps[0], (vec![result_accepted(1)], DownloadCursor { results_position: 2, entries_position: 4 }));
         assert_eq!(second.unwrap(), "two");
     }
 
     #[test]
-    fn a_resumed_download_does_not_repeat_a_result_that_the_user_has_retried() {
+    fn resumed_download_skips_retried_results() {
         let directory = tempfile::tempdir().unwrap();
-        let mut past = Past::default();
-        past.add(Entry::Downloaded { from: 0, until: 1 }, true);
-        past.retried_attempts.insert(attempt(1));
-        let mut assembler = Assembler::new(&spool_of(directory.path()), &past);
-        assert_eq!(assembler.add(entries(&[kept(1), kept(2)]).0, b"").unwrap().unwrap().0, [kept(2)]);
+        let mut recovered = RecoveredState::default();
+        recovered.add(JournalEntry::Downloaded { results_position: 0, entries_position: 1 }, IS_SYNCED);
+        recovered.retried_attempts.insert(attempt(1));
+        let mut assembler = ResultAssembler::new(&batch_spool(directory.path()), &recovered);
+        assert_eq!(
+            assembler.add_record(entries_record(&[result_accepted(1), result_accepted(2)]).0, b"").unwrap().unwrap().0,
+            [result_accepted(2)]
+        );
     }
 
     #[test]
-    fn bytes_that_two_leaders_have_logged_are_stored_once() {
-        let log = [output(1, 0, "on"), (Record::Empty, ""), output(1, 1, "ne"), entries(&[kept(1)])];
-        assert_eq!(download(&log, 0, 0).1[0].as_deref(), Some("one"));
+    fn overlapping_chunks_from_two_leaders_are_stored_once() {
+        let log = [
+            output_record(1, 0, "on"),
+            (RecordHeader::Empty, ""),
+            output_record(1, 1, "ne"),
+            entries_record(&[result_accepted(1)]),
+        ];
+        assert_eq!(download(&log, LOG_START).1[0].as_deref(), Some("one"));
     }
 
     #[test]
-    fn a_result_that_differs_from_its_checksum_is_an_error() {
+    fn result_with_wrong_checksum_is_rejected() {
         let directory = tempfile::tempdir().unwrap();
-        let mut assembler = Assembler::new(&spool_of(directory.path()), &Past::default());
-        assembler.add(output(1, 0, "").0, b"eno").unwrap();
-        assert!(assembler.add(entries(&[kept(1)]).0, b"").unwrap_err().to_string().contains("corrupt"));
+        let mut assembler = ResultAssembler::new(&batch_spool(directory.path()), &RecoveredState::default());
+        assembler.add_record(output_record(1, 0, "").0, b"eno").unwrap();
+        assert!(
+            assembler
+                .add_record(entries_record(&[result_accepted(1)]).0, b"")
+                .unwrap_err()
+                .to_string()
+                .contains("corrupt")
+        );
     }
 
     #[test]
-    fn the_output_of_a_failed_attempt_survives_until_the_end_of_its_task_arrives() {
+    fn failed_attempt_output_is_retained_until_task_finishes() {
         let task = TaskId { job: JobId(0), index: 1 };
         let host = HostId(0);
         let reason = String::new();
-        let record = ManagerRecord::AttemptFailed { task, attempt: attempt(1), host, reason, is_its_own: true };
-        let log = [output(1, 0, "one"), entries(&[Entry::Manager { record, at_ms: 0 }]), entries(&[kept(1)])];
-        assert_eq!(download(&log, 0, 0).1[0].as_deref(), Some("one"));
+        let record = ManagerRecord::AttemptFailed { task, attempt: attempt(1), host, reason, is_task_fault: true };
+        let log = [
+            output_record(1, 0, "one"),
+            entries_record(&[JournalEntry::Manager { record, at_ms: 0 }]),
+            entries_record(&[result_accepted(1)]),
+        ];
+        assert_eq!(download(&log, LOG_START).1[0].as_deref(), Some("one"));
     }
 
     #[test]
-    fn an_attempt_that_ends_without_a_result_leaves_nothing_and_frees_the_cursor() {
-        let over = Entry::Manager { record: ManagerRecord::Over { attempt: attempt(1) }, at_ms: 0 };
-        let (added, results) = download(&[output(1, 0, "on"), entries(&[over])], 0, 0);
-        assert_eq!((added[0].1, results), (Cursor { from: 2, until: 2 }, [None, None]));
+    fn dropped_attempt_discards_output_and_advances_cursor() {
+        let dropped = JournalEntry::Manager { record: ManagerRecord::AttemptDropped { attempt: attempt(1) }, at_ms: 0 };
+        let (steps, results) = download(&[output_record(1, 0, "on"), entries_record(&[dropped])], LOG_START);
+        assert_eq!((steps[0].1, results), (DownloadCursor { results_position: 2, entries_position: 2 }, [None, None]));
     }
 }

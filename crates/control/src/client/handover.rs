@@ -1,11 +1,11 @@
-//! Moves a batch from the local machine to its hosts, atomically.
+//! Atomically moves a batch from the local machine to its hosts.
 //!
-//! 1. Start and configure the daemons, and upload the inputs. A running manager keeps running meanwhile.
-//! 2. Pause the manager, once the tasks on hosts that are left out have finished.
-//! 3. Upload the state, as the batch directory has it.
-//! 4. Commit, by writing the [`Detached`] record, and tell the daemons.
+//! 1. Start and configure the daemons, and upload the inputs. If a manager is running, it continues during this step.
+//! 2. Wait for the tasks on hosts that the daemons cannot take over, then pause the manager.
+//! 3. Upload the state from the batch directory.
+//! 4. Commit by writing the [`DetachRecord`], then notify the daemons.
 //!
-//! The handover lock is held throughout. If it is released before step 4, the paused manager continues by itself.
+//! The handover lock is held throughout. If it is released before step 4, the paused manager resumes automatically.
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
@@ -15,352 +15,401 @@ use std::{fs, io};
 use titan_collections::SortedMap;
 use titan_config::Error;
 use titan_config::cluster::Reach;
-use titan_config::text::{counted, printable};
+use titan_config::text::{pluralize, printable};
 use titan_config::units::human_size;
-use titan_engine::run::{Options, Ready};
+use titan_engine::run::{EngineOptions, PreparedBatch};
 use titan_engine::tasks::inputs;
 use titan_manager::HostId;
-use titan_manager::journal::{Aside, Entry, Journal, Past, Traffic};
-use titan_project::snapshot::Snapshot;
-use titan_spec::batch::Values;
-use titan_store::detached::Detached;
-use titan_store::dir::{BatchDir, Opened, SNAPSHOT};
-use titan_store::ended::EndMark;
-use titan_store::intake::STDIN;
-use titan_store::live::Live;
-use titan_store::request::Request;
-use titan_store::specification::{Convert, Specification};
-use titan_store::spool::spool_of;
-use titan_store::{Store, checkpoints, journal, lock, mailbox, make_file, make_folders, now_ms, versions, view};
+use titan_manager::journal::{HostTraffic, JournalEntry, JournalFile, RecoveredState, TimelineEvent};
+use titan_project::snapshot::InputSnapshot;
+use titan_spec::batch::JobValues;
+use titan_store::detached::DetachRecord;
+use titan_store::dir::{BatchDir, OpenedBatch, SNAPSHOT_DIR};
+use titan_store::end_marker::EndMarker;
+use titan_store::progress::BatchProgress;
+use titan_store::request::BatchRequest;
+use titan_store::saved_pipe::STDIN_FILE;
+use titan_store::specification::{BatchSpecification, LegacyConverter};
+use titan_store::spool::batch_spool;
+use titan_store::{
+    BatchStore, checkpoints, create_private_dir_all, create_private_file, journal, lock, mailbox, now_ms, versions,
+    view,
+};
 use tokio::time::{sleep, timeout};
 
-use super::Client;
-use super::daemons::{Daemons, Report};
-use super::placement::Placement;
-use crate::record::ended_attempt;
-use crate::transfer::{PARTIAL_RESULTS, Source, link_tree};
+use super::BatchClient;
+use super::daemons::{DaemonSet, ReportFn};
+use super::placement::ReplicaPlacement;
+use crate::record::finished_attempt;
+use crate::transfer::{PARTIAL_RESULTS_DIR, UploadEntry, link_tree};
 
-/// Directory, in the batch directory, in which the state is assembled for the upload.
-const OUTGOING: &str = "outgoing";
-/// Size of an upload, and duration of a wait, from which on the user is told.
-const REPORTED_BYTES: u64 = 1 << 20;
-const REPORTED_WAIT: Duration = Duration::from_secs(1);
-/// Time that the manager may stay paused, however short the lease.
-const MIN_PAUSE_LIMIT: Duration = Duration::from_secs(15);
+/// Subdirectory of the batch directory in which the state is assembled for the upload.
+const OUTGOING_DIR: &str = "outgoing";
+/// Upload size above which the upload is reported to the user.
+const REPORT_THRESHOLD_BYTES: u64 = 1 << 20;
+/// Delay before the user is notified that the handover is waiting for running tasks.
+const REPORT_DELAY: Duration = Duration::from_secs(1);
+/// Lower bound on how long the manager may stay paused, which applies if the lease is very short.
+const MIN_PAUSE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// A handover that is ready to be committed. Dropping it leaves the batch as it was.
-pub struct Handover {
-    batch: PathBuf,
-    specification: Specification,
-    daemons: Daemons,
-    uploaded: HashSet<Source>,
-    has_reported_missing: bool,
-    /// The directory of an interrupted batch, held so that nothing else changes it.
+/// A handover that is ready to be committed. Dropping it leaves the batch unchanged.
+pub struct PreparedHandover {
+    batch_dir: PathBuf,
+    specification: BatchSpecification,
+    daemons: DaemonSet,
+    uploaded_entries: HashSet<UploadEntry>,
+    has_reported_missing_inputs: bool,
+    /// Locks the directory of an interrupted batch, so that no other process modifies it.
     _directory: Option<BatchDir>,
-    _lock: lock::Handover,
+    _lock: lock::HandoverLock,
 }
 
-impl Client {
+impl BatchClient {
     /// Prepares to detach a running or interrupted batch.
     pub async fn prepare_detach(
         &self,
-        store: &Store,
-        convert: Convert<'_>,
-        placement: &Placement,
-        report: Report<'_>,
-    ) -> Result<Handover, Error> {
+        store: &BatchStore,
+        convert_legacy: LegacyConverter<'_>,
+        placement: &ReplicaPlacement,
+        report: ReportFn<'_>,
+    ) -> Result<PreparedHandover, Error> {
         let lock = self.lock_handover()?;
         if !self.is_directory_in_use() {
-            let Opened { directory, specification, past } = store.open_shared(&self.batch, convert)?;
+            let OpenedBatch { directory, specification, recovered } =
+                store.open_for_transfer(&self.batch, convert_legacy)?;
             self.check_unfinished()?;
-            if past.boot == directory.boot() {
-                self.check_no_local_tasks(&specification, &past)?;
+            if recovered.boot == directory.boot() {
+                self.check_no_local_tasks(&specification, &recovered)?;
             }
             for job in &specification.batch.jobs {
-                if let Values::Lists(lists) = &job.values {
+                if let JobValues::Lists(lists) = &job.values {
                     directory.reopen_pipe(lists, None)?;
                 }
             }
-            let ready = Ready::new(&specification.batch, &directory, past, Options::default())?;
-            let handover = self.prepare_stopped(lock, specification.clone(), ready, placement, report).await?;
-            return Ok(Handover { _directory: Some(directory), ..handover });
+            let prepared = PreparedBatch::new(&specification.batch, &directory, recovered, EngineOptions::default())?;
+            let handover = self.prepare_stopped(lock, specification.clone(), prepared, placement, report).await?;
+            return Ok(PreparedHandover { _directory: Some(directory), ..handover });
         }
         let mut handover =
-            self.start_daemons(lock, self.batch.current_specification(convert)?, placement, report).await?;
-        let prepared = async {
-            self.ask_manager(&Request::ReadAllValues).await?;
-            let past = view::past(&self.batch.path)?;
-            handover.upload(Vec::new(), past, report).await?;
+            self.start_daemons(lock, self.batch.current_specification(convert_legacy)?, placement, report).await?;
+        let prepare = async {
+            self.send_to_manager(&BatchRequest::ReadAllValues).await?;
+            let recovered = view::recover_state(&self.batch.path)?;
+            handover.upload(Vec::new(), recovered, report).await?;
             self.pause_manager(&handover, report).await?;
-            // Agents get no heartbeats during the pause.
-            let limit = (lease_of(&handover.specification) / 2).max(MIN_PAUSE_LIMIT);
-            timeout(limit, handover.upload_state(report)).await.map_err(|_| {
-                let problem = format!(
+            // Agents receive no heartbeats during the pause, so the pause must end well before their lease expires.
+            let pause_timeout = (effective_lease(&handover.specification) / 2).max(MIN_PAUSE_TIMEOUT);
+            timeout(pause_timeout, handover.upload_state(report)).await.map_err(|_| {
+                let message = format!(
                     "cannot detach batch {}: its state takes more than half the lease to upload",
                     self.batch.id
                 );
-                Error::local(problem).with_hint("try again when the running tasks have less output")
+                Error::local(message).with_hint("try again when the running tasks have less output")
             })??;
             Ok(())
         };
-        match prepared.await {
+        match prepare.await {
             Ok(()) => Ok(handover),
-            Err(error) => Err(handover.abandon(error).await),
+            Err(error) => Err(handover.abort(error).await),
         }
     }
 
-    /// Prepares to detach a batch that this process has opened, and has not started to run.
-    pub async fn prepare_start(
+    /// Prepares to detach a batch that this process has opened but not started yet.
+    pub async fn prepare_detached_start(
         &self,
-        convert: Convert<'_>,
-        ready: Ready<'_>,
-        placement: &Placement,
-        report: Report<'_>,
-    ) -> Result<Handover, Error> {
-        self.prepare_stopped(self.lock_handover()?, self.batch.specification(convert)?, ready, placement, report).await
+        convert_legacy: LegacyConverter<'_>,
+        prepared: PreparedBatch<'_>,
+        placement: &ReplicaPlacement,
+        report: ReportFn<'_>,
+    ) -> Result<PreparedHandover, Error> {
+        self.prepare_stopped(
+            self.lock_handover()?,
+            self.batch.specification(convert_legacy)?,
+            prepared,
+            placement,
+            report,
+        )
+        .await
     }
 
     async fn prepare_stopped(
         &self,
-        lock: lock::Handover,
-        specification: Specification,
-        ready: Ready<'_>,
-        placement: &Placement,
-        report: Report<'_>,
-    ) -> Result<Handover, Error> {
-        let hosts = ready.hosts().clone();
-        let directory = ready.directory();
-        ready.complete_log().await?;
+        lock: lock::HandoverLock,
+        specification: BatchSpecification,
+        prepared: PreparedBatch<'_>,
+        placement: &ReplicaPlacement,
+        report: ReportFn<'_>,
+    ) -> Result<PreparedHandover, Error> {
+        let hosts = prepared.host_names().clone();
+        let directory = prepared.directory();
+        prepared.journal_remaining_values().await?;
         let mut handover = self.start_daemons(lock, specification, placement, report).await?;
-        let uploaded = match handover.upload_state(report).await {
+        let uploaded_bytes = match handover.upload_state(report).await {
             Ok(bytes) => bytes,
-            Err(error) => return Err(handover.abandon(error).await),
+            Err(error) => return Err(handover.abort(error).await),
         };
-        let traffic = |(name, sent_bytes): (&str, u64)| {
+        let traffic_entry = |(name, sent_bytes): (&str, u64)| {
             let host = HostId(hosts.iter().position(|host| host == name)? as u32);
-            let aside = Aside::Moved { host, traffic: Traffic { sent_bytes, received_bytes: 0 } };
-            (sent_bytes > 0).then(|| Entry::Aside { aside, at_ms: now_ms() })
+            let event =
+                TimelineEvent::BytesTransferred { host, traffic: HostTraffic { sent_bytes, received_bytes: 0 } };
+            (sent_bytes > 0).then(|| JournalEntry::Timeline { event, at_ms: now_ms() })
         };
         let daemons = &handover.daemons;
-        directory
-            .journal()
-            .write(daemons.sent_bytes().chain([(daemons.first_replica(), uploaded)]).filter_map(traffic), None);
+        directory.journal().write(
+            daemons.agent_upload_bytes().chain([(daemons.first_replica(), uploaded_bytes)]).filter_map(traffic_entry),
+            None,
+        );
         Ok(handover)
     }
 
-    fn lock_handover(&self) -> Result<lock::Handover, Error> {
+    fn lock_handover(&self) -> Result<lock::HandoverLock, Error> {
         let id = &self.batch.id;
-        let lock = lock::Handover::start(&self.batch.path)?;
-        let lock = lock.map_err(|other| Error::usage(format!("batch {id} is already being detached by {other}")))?;
-        match Detached::of(&self.batch.path) {
+        let lock = lock::HandoverLock::acquire(&self.batch.path)?;
+        let lock = lock.map_err(|holder| Error::usage(format!("batch {id} is already being detached by {holder}")))?;
+        match DetachRecord::read(&self.batch.path) {
             Some(_) => Err(Error::usage(format!("batch {id} is already detached"))),
             None => Ok(lock),
         }
     }
 
     fn check_unfinished(&self) -> Result<(), Error> {
-        match EndMark::read(&self.batch.path) {
+        match EndMarker::read(&self.batch.path) {
             Some(_) => Err(Error::usage(format!("cannot detach batch {}: it has finished", self.batch.id))),
             None => Ok(()),
         }
     }
 
-    /// Only a local manager can collect the tasks that a killed one has left on this machine. A leader would run them again.
-    fn check_no_local_tasks(&self, specification: &Specification, past: &Past) -> Result<(), Error> {
-        let mut local = specification.batch.cluster.hosts.iter().filter(|host| host.reach == Reach::Local);
-        if lease_of(specification).is_zero() || !local.any(|host| past.has_orphans_on(&host.name)) {
+    /// Fails if a killed manager may have left tasks running on this machine. Only a local manager can adopt those
+    /// tasks; a remote leader would run them a second time.
+    fn check_no_local_tasks(
+        &self,
+        specification: &BatchSpecification,
+        recovered: &RecoveredState,
+    ) -> Result<(), Error> {
+        let mut local_hosts = specification.batch.cluster.hosts.iter().filter(|host| host.reach == Reach::Local);
+        if effective_lease(specification).is_zero() || !local_hosts.any(|host| recovered.has_orphans_on(&host.name)) {
             return Ok(());
         }
-        let problem = format!("cannot detach batch {}: its tasks on this machine may still be running", self.batch.id);
+        let message = format!("cannot detach batch {}: its tasks on this machine may still be running", self.batch.id);
         let hint = format!("run '{}' first, then detach the batch", self.batch.command("resume --detach"));
-        Err(Error::usage(problem).with_hint(hint))
+        Err(Error::usage(message).with_hint(hint))
     }
 
     async fn start_daemons(
         &self,
-        lock: lock::Handover,
-        specification: Specification,
-        placement: &Placement,
-        report: Report<'_>,
-    ) -> Result<Handover, Error> {
-        let daemons = Daemons::start(&self.transport, &specification.batch.cluster, report).await?;
-        // Neither a killed client nor a host that reboots removes what is uploaded from now on.
-        daemons.record(&specification.batch.cluster).set_leftover(&self.batch.path, &daemons.hosts());
-        let batch = self.batch.path.clone();
-        let uploaded = HashSet::new();
-        let mut handover = Handover {
-            batch,
+        lock: lock::HandoverLock,
+        specification: BatchSpecification,
+        placement: &ReplicaPlacement,
+        report: ReportFn<'_>,
+    ) -> Result<PreparedHandover, Error> {
+        let daemons = DaemonSet::start(&self.transport, &specification.batch.cluster, report).await?;
+        // Record the daemons as leftovers before uploading anything, so that their files can still be cleaned up if
+        // this client is killed or a host reboots.
+        daemons.detach_record(&specification.batch.cluster).set_leftover(&self.batch.path, &daemons.hosts());
+        let batch_dir = self.batch.path.clone();
+        let uploaded_entries = HashSet::new();
+        let mut handover = PreparedHandover {
+            batch_dir,
             specification,
             daemons,
-            uploaded,
-            has_reported_missing: false,
+            uploaded_entries,
+            has_reported_missing_inputs: false,
             _directory: None,
             _lock: lock,
         };
         match handover.daemons.configure(self.batch.id.as_str(), placement, report).await {
             Ok(()) => Ok(handover),
-            Err(error) => Err(handover.abandon(error).await),
+            Err(error) => Err(handover.abort(error).await),
         }
     }
 
-    async fn ask_manager(&self, request: &Request) -> Result<(), Error> {
-        let cannot = |problem: &str| format!("cannot detach batch {}: {problem}", self.batch.id);
+    async fn send_to_manager(&self, request: &BatchRequest) -> Result<(), Error> {
+        let format_error = |message: &str| format!("cannot detach batch {}: {message}", self.batch.id);
         if self.is_directory_in_use() && !mailbox::exists(&self.batch.path) {
-            let error = Error::usage(cannot("it is run by an older version of Titan"));
+            let error = Error::usage(format_error("it is run by an older version of Titan"));
             return Err(error.with_hint("interrupt that process, then detach the batch"));
         }
         let response = self.request_handover_step(request).await;
-        match response.map_err(|error| Error { problem: cannot(&error.problem), ..error })? {
+        match response.map_err(|error| Error { problem: format_error(&error.problem), ..error })? {
             Some(Ok(())) => Ok(()),
-            Some(Err(refusal)) => Err(Error { problem: cannot(&refusal.problem), ..refusal.into() }),
+            Some(Err(rejection)) => Err(Error { problem: format_error(&rejection.message), ..rejection.into() }),
             None => {
                 self.check_unfinished()?;
-                Err(Error::usage(cannot("the process that ran it has exited")).with_hint("run the command again"))
+                Err(Error::usage(format_error("the process that ran it has exited")).with_hint("run the command again"))
             }
         }
     }
 
-    async fn pause_manager(&self, handover: &Handover, report: Report<'_>) -> Result<(), Error> {
-        // Without a lease, an agent exits with its connection, so no task can be adopted.
-        let has_lease = !lease_of(&handover.specification).is_zero();
+    async fn pause_manager(&self, handover: &PreparedHandover, report: ReportFn<'_>) -> Result<(), Error> {
+        // Without a lease, an agent exits as soon as its connection closes, so no task can be adopted.
+        let has_lease = !effective_lease(&handover.specification).is_zero();
         let adopted_hosts = if has_lease {
             handover.daemons.reachable_hosts(&handover.specification.batch.cluster)
         } else {
             Vec::new()
         };
         let report_wait = async {
-            sleep(REPORTED_WAIT).await;
-            let workers = Live::read(&self.batch.path).unwrap_or_default().workers;
+            sleep(REPORT_DELAY).await;
+            let workers = BatchProgress::read(&self.batch.path).unwrap_or_default().workers;
             for worker in
                 workers.iter().filter(|worker| !adopted_hosts.contains(&worker.host) && !worker.running.is_empty())
             {
                 report(&format!(
                     "waiting for {} on {} to finish, because a detached batch cannot take over tasks on that host; Ctrl-C leaves \
                      the batch attached",
-                    counted(worker.running.len() as u64, "task"),
+                    pluralize(worker.running.len() as u64, "task"),
                     printable(&worker.host)
                 ));
             }
             std::future::pending().await
         };
-        let pause = Request::Pause { adopted_hosts: adopted_hosts.clone() };
+        let pause_request = BatchRequest::Pause { adopted_hosts: adopted_hosts.clone() };
         tokio::select! {
-            paused = self.ask_manager(&pause) => paused,
+            result = self.send_to_manager(&pause_request) => result,
             never = report_wait => never,
         }
     }
 }
 
-impl Handover {
-    /// Makes the hosts the owner of the batch. This future must not be cancelled, or the batch waits for the next client.
-    pub async fn commit(mut self, report: Report<'_>) -> Result<Detached, Error> {
-        let staged = self.daemons.stage(&self.specification.batch.cluster).await;
-        let detached = match staged.and_then(|detached| Ok(detached.write(&self.batch).map(|()| detached)?)) {
-            Ok(detached) => detached,
-            Err(error) => return Err(self.abandon(error).await),
+impl PreparedHandover {
+    /// Transfers ownership of the batch to the hosts.
+    ///
+    /// This future is not cancel-safe: if it is dropped, the batch may stall until the next client connects.
+    pub async fn commit(mut self, report: ReportFn<'_>) -> Result<DetachRecord, Error> {
+        let stage_result = self.daemons.stage(&self.specification.batch.cluster).await;
+        let detach_record = match stage_result
+            .and_then(|detach_record| Ok(detach_record.write(&self.batch_dir).map(|()| detach_record)?))
+        {
+            Ok(detach_record) => detach_record,
+            Err(error) => return Err(self.abort(error).await),
         };
-        tracing::info!(replicas = ?detached.replica_names(), "the handover is committed");
-        detached.set_leftover(&self.batch, &[]);
-        // From here on, a failure is one that the group has to survive like any later one.
+        tracing::info!(replicas = ?detach_record.replica_names(), "the handover is committed");
+        detach_record.set_leftover(&self.batch_dir, &[]);
+        // The handover cannot be undone now. The Raft group must tolerate a failure here like any later host failure.
         if let Err(error) = self.daemons.activate().await {
             report(&format!("{}; check the batch with 'titan status'", error.problem));
         }
-        Ok(detached)
+        Ok(detach_record)
     }
 
-    async fn abandon(self, error: Error) -> Error {
-        let Self { batch, specification, mut daemons, _lock: lock, .. } = self;
-        // The manager continues first: a host that has failed may take long to time out.
+    async fn abort(self, error: Error) -> Error {
+        let Self { batch_dir, specification, mut daemons, _lock: lock, .. } = self;
+        // Release the lock first so that the manager resumes immediately: a failed host may take long to time out.
         drop(lock);
-        let unreachable = daemons.remove().await;
-        daemons.record(&specification.batch.cluster).set_leftover(&batch, &unreachable);
+        let unreachable_hosts = daemons.remove().await;
+        daemons.detach_record(&specification.batch.cluster).set_leftover(&batch_dir, &unreachable_hosts);
         error
     }
 
-    /// Uploads the log and the undelivered results, and the inputs that have changed. Returns the number of bytes.
-    async fn upload_state(&mut self, report: Report<'_>) -> Result<u64, Error> {
-        let outgoing = self.batch.join(OUTGOING);
-        let uploaded = async {
-            let past = assemble_state(&self.batch, &self.specification, &outgoing)?;
-            self.upload(Source::below(&outgoing, Path::new(""))?, past, report).await
+    /// Uploads the journal, the undelivered results and any changed inputs. Returns the number of bytes uploaded.
+    async fn upload_state(&mut self, report: ReportFn<'_>) -> Result<u64, Error> {
+        let outgoing_dir = self.batch_dir.join(OUTGOING_DIR);
+        let upload = async {
+            let recovered = copy_state_for_upload(&self.batch_dir, &self.specification, &outgoing_dir)?;
+            self.upload(UploadEntry::list_tree(&outgoing_dir, Path::new(""))?, recovered, report).await
         };
-        let uploaded = uploaded.await;
-        let _ = fs::remove_dir_all(&outgoing);
-        uploaded
+        let result = upload.await;
+        let _ = fs::remove_dir_all(&outgoing_dir);
+        result
     }
 
-    /// Uploads `sources`, and those inputs of unfinished tasks that the replicas lack.
-    async fn upload(&mut self, mut sources: Vec<Source>, mut past: Past, report: Report<'_>) -> Result<u64, Error> {
+    /// Uploads `entries`, plus the inputs of unfinished tasks that have not been uploaded yet. Returns the number of
+    /// bytes uploaded.
+    async fn upload(
+        &mut self,
+        mut entries: Vec<UploadEntry>,
+        mut recovered: RecoveredState,
+        report: ReportFn<'_>,
+    ) -> Result<u64, Error> {
         let mut batch = self.specification.batch.clone();
-        batch.apply_updates(&past);
-        // The user may retry failed tasks on the hosts.
-        past.reopen_stopped(true);
-        let mut inputs = inputs::of_unfinished(&batch, &mut past);
-        drop(past);
-        // A file that has been deleted fails only the tasks whose host lacks it.
-        let snapshot = Snapshot::read(&self.batch).unwrap_or_default();
+        batch.apply_updates(&recovered);
+        // Include failed tasks, because the user may retry them on the hosts.
+        recovered.prepare_resume(true);
+        let mut inputs = inputs::for_unfinished_tasks(&batch, &mut recovered);
+        drop(recovered);
+        // Skip project files that have been deleted. A missing file fails only the tasks whose host has no copy of it.
+        let snapshot = InputSnapshot::read(&self.batch_dir).unwrap_or_default();
         inputs.files.extend(
-            snapshot.originals().map(|original| original.path).filter(|path| path.is_file()).map(Path::to_owned),
+            snapshot.original_files().map(|original| original.path).filter(|path| path.is_file()).map(Path::to_owned),
         );
-        // With several jobs, one may create the inputs of another.
-        if let (Some(first), 1) = (inputs.missing.first(), batch.jobs.len())
-            && !std::mem::replace(&mut self.has_reported_missing, true)
+        // Warn only if there is a single job. With several jobs, one job may create the inputs of another.
+        if let (Some(first_missing), 1) = (inputs.missing.first(), batch.jobs.len())
+            && !std::mem::replace(&mut self.has_reported_missing_inputs, true)
         {
-            let count = counted(inputs.missing.len() as u64, "missing input");
-            let first = printable(&first.to_string_lossy());
-            report(&format!("tasks will fail because of {count}, starting with '{first}'"));
+            let count = pluralize(inputs.missing.len() as u64, "missing input");
+            let first_missing = printable(&first_missing.to_string_lossy());
+            report(&format!("tasks will fail because of {count}, starting with '{first_missing}'"));
         }
-        sources.extend(Source::inputs(&inputs)?.into_iter().filter(|source| self.uploaded.insert(source.clone())));
-        let bytes = sources.iter().map(Source::bytes).sum();
-        if bytes > REPORTED_BYTES {
+        entries.extend(
+            UploadEntry::list_inputs(&inputs)?.into_iter().filter(|entry| self.uploaded_entries.insert(entry.clone())),
+        );
+        let bytes = entries.iter().map(UploadEntry::size_bytes).sum();
+        if bytes > REPORT_THRESHOLD_BYTES {
             report(&format!("uploading files ({}) to {}", human_size(bytes), printable(self.daemons.first_replica())));
         }
-        if !sources.is_empty() {
-            self.daemons.upload(&sources).await?;
+        if !entries.is_empty() {
+            self.daemons.upload(&entries).await?;
         }
         Ok(bytes)
     }
 }
 
-fn lease_of(Specification { batch, .. }: &Specification) -> Duration {
-    batch.rules.over(&batch.cluster.scheduler).lease
+fn effective_lease(BatchSpecification { batch, .. }: &BatchSpecification) -> Duration {
+    batch.settings.apply_to(&batch.cluster.scheduler).lease
 }
 
-/// Copies into `outgoing` what the next manager needs of a batch directory, and returns the state in that copy.
-fn assemble_state(batch: &Path, specification: &Specification, outgoing: &Path) -> io::Result<Past> {
-    let _ = fs::remove_dir_all(outgoing);
-    let results = outgoing.join(PARTIAL_RESULTS);
-    make_folders(&results)?;
-    specification.write(outgoing)?;
-    if batch.join(STDIN).exists() {
-        fs::copy(batch.join(STDIN), outgoing.join(STDIN))?;
+/// Copies the files that the next manager needs from `batch_dir` to `outgoing_dir`. Returns the state recovered from
+/// the copy.
+fn copy_state_for_upload(
+    batch_dir: &Path,
+    specification: &BatchSpecification,
+    outgoing_dir: &Path,
+) -> io::Result<RecoveredState> {
+    let _ = fs::remove_dir_all(outgoing_dir);
+    let results_dir = outgoing_dir.join(PARTIAL_RESULTS_DIR);
+    create_private_dir_all(&results_dir)?;
+    specification.write(outgoing_dir)?;
+    if batch_dir.join(STDIN_FILE).exists() {
+        fs::copy(batch_dir.join(STDIN_FILE), outgoing_dir.join(STDIN_FILE))?;
     }
-    for name in
-        [SNAPSHOT, checkpoints::DIRECTORY, versions::DIRECTORY].into_iter().filter(|name| batch.join(name).exists())
+    for name in [SNAPSHOT_DIR, checkpoints::CHECKPOINTS_DIR, versions::VERSIONS_DIR]
+        .into_iter()
+        .filter(|name| batch_dir.join(name).exists())
     {
-        link_tree(&batch.join(name), &outgoing.join(name))?;
+        link_tree(&batch_dir.join(name), &outgoing_dir.join(name))?;
     }
-    fs::copy(batch.join(journal::FILE), outgoing.join(journal::FILE))?;
-    let mut past = Past::default();
-    let mut ended = HashSet::new();
-    let copy = Journal::open(titan_wal::open_file(&outgoing.join(journal::FILE))?, |entry, _| {
-        ended.extend(ended_attempt(&entry));
-        past.add(entry, true);
-    });
-    // The results of finished tasks stay on this machine, which delivers them.
-    let delivered: Vec<Entry> = past.untold().map(|task| Entry::Told { task }).collect();
-    copy.and_then(|mut copy| copy.append(&delivered).and_then(|_| copy.flush())).map_err(io::Error::other)?;
-    delivered.into_iter().for_each(|entry| past.add(entry, true));
+    fs::copy(batch_dir.join(journal::JOURNAL_FILE), outgoing_dir.join(journal::JOURNAL_FILE))?;
+    let mut recovered = RecoveredState::default();
+    let mut finished_attempts = HashSet::new();
+    let journal_copy =
+        JournalFile::open(titan_wal::open_file(&outgoing_dir.join(journal::JOURNAL_FILE))?, |entry, _| {
+            finished_attempts.extend(finished_attempt(&entry));
+            recovered.add(entry, true);
+        });
+    // This machine keeps and delivers the results of finished tasks, so mark those tasks as reported in the copy.
+    let reported_entries: Vec<JournalEntry> =
+        recovered.unreported_tasks().map(|task| JournalEntry::TaskReported { task }).collect();
+    journal_copy
+        .and_then(|mut journal_copy| journal_copy.append(&reported_entries).and_then(|_| journal_copy.flush()))
+        .map_err(io::Error::other)?;
+    reported_entries.into_iter().for_each(|entry| recovered.add(entry, true));
 
-    // These tasks have run, but their output files are not in place yet.
-    let uncommitted: SortedMap<_, _> =
-        past.holders().filter(|(task, _)| !past.has_ended(*task)).map(|(task, attempt)| (attempt, task)).collect();
-    let copy =
-        |attempt, mut result| io::copy(&mut result, &mut make_file(&results.join(format!("{attempt}")))?).map(drop);
-    let spool = spool_of(batch);
-    spool.each_unrecorded(|attempt| ended.contains(&attempt) && !uncommitted.contains_key(&attempt), copy)?;
-    for (attempt, task) in uncommitted {
-        spool.open(task)?.map_or(Ok(()), |result| copy(attempt, result))?;
+    // These tasks have run, but their output files have not been committed yet.
+    let uncommitted_results: SortedMap<_, _> = recovered
+        .result_attempts()
+        .filter(|(task, _)| !recovered.has_finished(*task))
+        .map(|(task, attempt)| (attempt, task))
+        .collect();
+    let copy_result = |attempt, mut result| {
+        io::copy(&mut result, &mut create_private_file(&results_dir.join(format!("{attempt}")))?).map(drop)
+    };
+    let spool = batch_spool(batch_dir);
+    spool.for_each_unrecorded(
+        |attempt| finished_attempts.contains(&attempt) && !uncommitted_results.contains_key(&attempt),
+        copy_result,
+    )?;
+    for (attempt, task) in uncommitted_results {
+        spool.open(task)?.map_or(Ok(()), |result| copy_result(attempt, result))?;
     }
-    Ok(past)
+    Ok(recovered)
 }

@@ -1,12 +1,14 @@
-//! The client of a batch. Commands use it to reach the batch's one manager, wherever that runs.
+//! The client through which commands reach a batch's manager, whether the manager is local or runs on a host.
 //!
-//! - This file: status, and removal from the hosts.
-//! - [`requests`]: requests to the manager. [`wait`]: their timeouts.
+//! - This module: querying the status, and removing a batch from its hosts.
+//! - [`requests`]: requests to the manager.
+//! - [`wait`]: timeouts and interruption of requests.
 //! - [`handover`], [`daemons`], [`placement`]: `titan detach`.
 //! - [`add_host`]: `titan host add`.
-//! - [`download`], [`snapshot`]: copy the replicated log to the local machine, for good or for one command.
-//! - [`replicas`]: what a client needs of the manager replicas. [`raft_group`] implements it, and [`legacy`] does for
-//!   batches that Titan 0.2.0 started.
+//! - [`download`]: copies the replicated log into the local batch directory.
+//! - [`snapshot`]: copies the replicated log into a temporary directory, for a single command.
+//! - [`replicas`]: the client's interface to the manager replicas. [`raft_group`] implements it for current batches,
+//!   and [`legacy`] for batches that Titan 0.2.0 started.
 
 mod add_host;
 mod daemons;
@@ -26,42 +28,42 @@ use std::time::Duration;
 use titan_config::Error;
 use titan_config::cluster::Cluster;
 use titan_config::text::printable;
-use titan_launch::prompt::Deadline;
-use titan_launch::{Direct, Transport};
-use titan_store::detached::{Detached, Protocol};
-use titan_store::ended::EndMark;
-use titan_store::live::{Live, LiveGroup};
-use titan_store::owner::Owner;
-use titan_store::view::View;
-use titan_store::{Stored, lock};
+use titan_launch::prompt::LaunchDeadline;
+use titan_launch::{DirectTransport, Transport};
+use titan_store::detached::{DaemonProtocol, DetachRecord};
+use titan_store::end_marker::EndMarker;
+use titan_store::owner::BatchOwner;
+use titan_store::progress::{BatchProgress, RaftGroupProgress};
+use titan_store::view::BatchView;
+use titan_store::{StoredBatch, lock};
 use tokio::time::sleep;
 
-pub use daemons::{Report, Survey, survey};
-pub use handover::Handover;
+pub use daemons::{ConnectivitySurvey, ReportFn, survey_connectivity};
+pub use handover::PreparedHandover;
 use legacy::LegacyGroup;
-pub use placement::{Placement, can_run_detached};
+pub use placement::{ReplicaPlacement, can_run_detached};
 use raft_group::RaftGroup;
-pub use replicas::{ManagerLog, Origin};
-use replicas::{Replicas, Unavailable};
-pub use requests::Delivery;
-pub use snapshot::Snapshot;
-pub use wait::User;
+pub use replicas::{InitialBatchState, ReplicaDiagnostics};
+use replicas::{ReplicaGroup, ReplicaGroupError};
+pub use requests::RequestDelivery;
+pub use snapshot::DetachedBatchSnapshot;
+pub use wait::UserHooks;
 
-/// Minimum time that the hosts get to report their status. After an upgrade, they first receive the new binary.
+/// Lower bound on the timeout of a status query. It allows for uploading a new binary to the hosts after an upgrade.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(15);
 const LOCAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const REMOTE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Clone)]
-pub struct Client {
-    batch: Stored,
+pub struct BatchClient {
+    batch: StoredBatch,
     transport: Arc<dyn Transport>,
-    user: Option<User>,
+    user_hooks: Option<UserHooks>,
 }
 
-impl Client {
-    pub fn new(batch: &Stored) -> Self {
-        Self { batch: batch.clone(), transport: Arc::new(Direct), user: None }
+impl BatchClient {
+    pub fn new(batch: &StoredBatch) -> Self {
+        Self { batch: batch.clone(), transport: Arc::new(DirectTransport), user_hooks: None }
     }
 
     #[must_use]
@@ -70,89 +72,102 @@ impl Client {
     }
 
     #[must_use]
-    pub fn with_user(self, user: User) -> Self {
-        Self { user: Some(user), ..self }
+    pub fn with_user_hooks(self, user_hooks: UserHooks) -> Self {
+        Self { user_hooks: Some(user_hooks), ..self }
     }
 
-    pub fn owner(&self) -> Owner {
-        Owner::of(&self.batch.path)
+    pub fn owner(&self) -> BatchOwner {
+        BatchOwner::detect(&self.batch.path)
     }
 
-    fn replicas(&self, detached: &Detached) -> Result<Arc<dyn Replicas>, Error> {
-        Ok(match detached.protocol {
-            Protocol::Raft => Arc::new(RaftGroup::new(&self.transport, detached)?),
-            Protocol::Legacy => Arc::new(LegacyGroup::new(&self.transport, detached)?),
+    fn replica_group(&self, detach_record: &DetachRecord) -> Result<Arc<dyn ReplicaGroup>, Error> {
+        Ok(match detach_record.protocol {
+            DaemonProtocol::Raft => Arc::new(RaftGroup::new(&self.transport, detach_record)?),
+            DaemonProtocol::Legacy => Arc::new(LegacyGroup::new(&self.transport, detach_record)?),
         })
     }
 
-    /// Returns the state of the batch. If its hosts cannot be asked, the status says so, and is the last one known.
-    pub async fn status(&self) -> Result<View, Error> {
-        // The download has finished, and the hosts only have their copies to remove.
-        if matches!(self.owner(), Owner::Hosts(_)) && EndMark::read(&self.batch.path).is_some() {
-            return View::at_end(&self.batch);
+    /// Returns the status of the batch. If the hosts are unreachable, returns the last known status, marked as
+    /// outdated.
+    pub async fn status(&self) -> Result<BatchView, Error> {
+        // The download has finished, so the local state is final even though the hosts still have their copies.
+        if matches!(self.owner(), BatchOwner::Hosts(_)) && EndMarker::read(&self.batch.path).is_some() {
+            return BatchView::load_after_exit(&self.batch);
         }
-        self.reporting_silence(self.query_status()).await
+        self.with_slow_response_notice(self.query_status()).await
     }
 
-    async fn query_status(&self) -> Result<View, Error> {
-        let Owner::Hosts(detached) = self.owner() else { return View::of(&self.batch) };
-        let replicas = self.replicas(&detached)?;
-        let status = Deadline::after(STATUS_TIMEOUT.max(detached.ssh.start_timeout)).run(replicas.status()).await;
-        match status.unwrap_or(Err(Unavailable::NoResponse)) {
-            Ok(live) => {
-                Detached::cache_status(&self.batch.path, &live);
-                Ok(View::detached(&detached, live))
+    async fn query_status(&self) -> Result<BatchView, Error> {
+        let BatchOwner::Hosts(detach_record) = self.owner() else { return BatchView::load(&self.batch) };
+        let replicas = self.replica_group(&detach_record)?;
+        let status =
+            LaunchDeadline::after(STATUS_TIMEOUT.max(detach_record.ssh.start_timeout)).run(replicas.status()).await;
+        match status.unwrap_or(Err(ReplicaGroupError::NoResponse)) {
+            Ok(progress) => {
+                DetachRecord::cache_status(&self.batch.path, &progress);
+                Ok(BatchView::from_remote(&detach_record, progress))
             }
-            Err(problem) => {
-                let mut view = View::of(&self.batch)?;
-                // A download may have finished meanwhile, and removed the batch from its hosts.
-                if !view.managers.is_empty() && view.end.is_none() {
-                    let reason = format!("cannot get the status from the hosts, so it may be outdated: {problem}");
-                    let missing =
-                        view.managers.iter().map(|host| (host.clone(), "not responding".to_owned())).collect();
-                    let group = Some(LiveGroup { missing, ..LiveGroup::default() });
-                    view.live =
-                        Live { left: None, waits: vec![reason.clone()], blocked: Some(reason), group, ..view.live };
+            Err(error) => {
+                let mut view = BatchView::load(&self.batch)?;
+                // Skip the warning if a concurrent download has finished and removed the batch from its hosts.
+                if !view.manager_hosts.is_empty() && view.last_exit.is_none() {
+                    let reason = format!("cannot get the status from the hosts, so it may be outdated: {error}");
+                    let unavailable =
+                        view.manager_hosts.iter().map(|host| (host.clone(), "not responding".to_owned())).collect();
+                    let group = Some(RaftGroupProgress { unavailable, ..RaftGroupProgress::default() });
+                    view.progress = BatchProgress {
+                        eta_seconds: None,
+                        wait_reasons: vec![reason.clone()],
+                        blocked_reason: Some(reason),
+                        group,
+                        ..view.progress
+                    };
                 }
                 Ok(view)
             }
         }
     }
 
-    /// Polls the status of a detached batch over one login per host, until it meets the condition.
-    pub async fn wait_for_status(&self, detached: &Detached, condition: impl Fn(&Live) -> bool) -> Result<Live, Error> {
-        let replicas = self.replicas(detached)?;
+    /// Polls the status of a detached batch until `condition` holds. All polls share one login per host.
+    pub async fn wait_for_status(
+        &self,
+        detach_record: &DetachRecord,
+        condition: impl Fn(&BatchProgress) -> bool,
+    ) -> Result<BatchProgress, Error> {
+        let replicas = self.replica_group(detach_record)?;
         loop {
             match replicas.status().await {
-                Ok(live) if condition(&live) => return Ok(live),
-                Err(problem @ Unavailable::Gone) => return Err(unavailable(detached, &problem)),
+                Ok(progress) if condition(&progress) => return Ok(progress),
+                Err(error @ ReplicaGroupError::BatchRemoved) => return Err(replica_group_error(detach_record, &error)),
                 _ => sleep(REMOTE_POLL_INTERVAL).await,
             }
         }
     }
 
-    /// Waits until no manager works on the batch. Returns its outcome, or `None` if it was interrupted.
-    pub async fn wait_for_end(&self) -> Result<Option<EndMark>, Error> {
+    /// Waits until no manager is running the batch. Returns the batch's outcome, or `None` if it was interrupted.
+    pub async fn wait_for_exit(&self) -> Result<Option<EndMarker>, Error> {
         let mut replicas = None;
         loop {
             match self.owner() {
-                Owner::Process(_) | Owner::Handover(_) => sleep(LOCAL_POLL_INTERVAL).await,
-                Owner::Nobody => return Ok(EndMark::read(&self.batch.path)),
-                Owner::Hosts(detached) => {
+                BatchOwner::Process(_) | BatchOwner::Handover(_) => sleep(LOCAL_POLL_INTERVAL).await,
+                BatchOwner::Unowned => return Ok(EndMarker::read(&self.batch.path)),
+                BatchOwner::Hosts(detach_record) => {
                     let replicas = match &replicas {
                         Some(replicas) => replicas,
-                        None => replicas.insert(self.replicas(&detached)?),
+                        None => replicas.insert(self.replica_group(&detach_record)?),
                     };
                     match replicas.status().await {
-                        Ok(live @ Live { end: Some(_), .. }) => {
-                            Detached::cache_status(&self.batch.path, &live);
-                            return Ok(live.end);
+                        Ok(progress @ BatchProgress { end: Some(_), .. }) => {
+                            DetachRecord::cache_status(&self.batch.path, &progress);
+                            return Ok(progress.end);
                         }
-                        // A download concludes the batch locally before it removes it from the hosts.
-                        Err(_) if EndMark::read(&self.batch.path).is_some() => {
-                            return Ok(EndMark::read(&self.batch.path));
+                        // A download writes the local end marker before it removes the batch from the hosts.
+                        Err(_) if EndMarker::read(&self.batch.path).is_some() => {
+                            return Ok(EndMarker::read(&self.batch.path));
                         }
-                        Err(problem @ Unavailable::Gone) => return Err(unavailable(&detached, &problem)),
+                        Err(error @ ReplicaGroupError::BatchRemoved) => {
+                            return Err(replica_group_error(&detach_record, &error));
+                        }
                         _ => sleep(REMOTE_POLL_INTERVAL).await,
                     }
                 }
@@ -160,97 +175,109 @@ impl Client {
         }
     }
 
-    /// Returns the diagnostic log of each manager replica, or why it cannot be fetched.
-    pub async fn diagnostics(&self, detached: &Detached) -> Result<Vec<ManagerLog>, Error> {
-        Ok(self.reporting_silence(self.replicas(detached)?.diagnostics()).await)
+    /// Returns the diagnostic log of each manager replica, or the error that prevented fetching it.
+    pub async fn diagnostics(&self, detach_record: &DetachRecord) -> Result<Vec<ReplicaDiagnostics>, Error> {
+        Ok(self.with_slow_response_notice(self.replica_group(detach_record)?.diagnostics()).await)
     }
 
     /// Removes a batch from its hosts, and makes it local again. Returns the hosts that may still have a copy.
-    pub async fn release(&self, detached: &Detached) -> Vec<String> {
-        let mut detached = detached.clone();
-        let mut unreachable = None;
-        // Another process may have added a host since the record was read, or do so meanwhile.
-        let unreachable = loop {
-            let has_more = |now: &Detached| now.secret == detached.secret && now.workers.len() > detached.workers.len();
-            match (Detached::of(&self.batch.path).filter(has_more), unreachable) {
-                (None, Some(unreachable)) => break unreachable,
-                (now, _) => detached = now.unwrap_or(detached),
+    pub async fn release(&self, detach_record: &DetachRecord) -> Vec<String> {
+        let mut detach_record = detach_record.clone();
+        let mut unreachable_hosts = None;
+        // Another process may add a host at any time, so repeat the removal until the record lists no new workers.
+        let unreachable_hosts = loop {
+            let has_new_workers = |latest: &DetachRecord| {
+                latest.secret == detach_record.secret && latest.workers.len() > detach_record.workers.len()
+            };
+            match (DetachRecord::read(&self.batch.path).filter(has_new_workers), unreachable_hosts) {
+                (None, Some(unreachable_hosts)) => break unreachable_hosts,
+                (latest, _) => detach_record = latest.unwrap_or(detach_record),
             }
-            // The hosts keep a batch for the machine that started it.
-            unreachable = Some(if detached.adopted.is_some() { Vec::new() } else { self.remove(&detached).await });
+            // Only the machine that started a batch removes it from the hosts.
+            unreachable_hosts = Some(if detach_record.adopted_id.is_some() {
+                Vec::new()
+            } else {
+                self.remove_from_hosts(&detach_record).await
+            });
         };
-        detached.release(&self.batch.path, &unreachable);
-        unreachable
+        detach_record.release(&self.batch.path, &unreachable_hosts);
+        unreachable_hosts
     }
 
-    /// Removes the copies that [`Client::release`] or a failed handover has left. Returns the hosts that are still unreachable.
+    /// Removes the copies that [`BatchClient::release`] or a failed handover left on the hosts. Returns the hosts that
+    /// are still unreachable.
     pub async fn remove_leftovers(&self) -> Vec<String> {
-        // In this order, so that daemons that are about to be committed are never taken for leftovers.
-        let path = &self.batch.path;
-        let mut remaining = Vec::new();
-        let leftovers = Detached::leftovers(path);
-        let handover = lock::handover(path);
-        let owner = Detached::of(path);
+        // Read the leftovers, the lock and the record in this order, so that the daemons of a handover that commits
+        // concurrently are never mistaken for leftovers.
+        let batch_dir = &self.batch.path;
+        let mut remaining_hosts = Vec::new();
+        let leftovers = DetachRecord::read_leftovers(batch_dir);
+        let handover_holder = lock::handover_holder(batch_dir);
+        let active_record = DetachRecord::read(batch_dir);
         for mut leftover in leftovers {
-            if handover.is_some() || owner.as_ref().is_some_and(|owner| owner.secret == leftover.secret) {
+            if handover_holder.is_some()
+                || active_record.as_ref().is_some_and(|record| record.secret == leftover.secret)
+            {
                 continue;
             }
-            if leftover.protocol == Protocol::Raft {
-                // Looking for a leader would start the replicas of a handover that was never committed.
+            if leftover.protocol == DaemonProtocol::Raft {
+                // Treat the replicas as workers, because polling them for a leader would start the replicas of a
+                // handover that was never committed.
                 leftover.workers.append(&mut leftover.replicas);
             }
-            let unreachable = self.remove(&leftover).await;
-            leftover.set_leftover(path, &unreachable);
-            remaining.extend(unreachable);
+            let unreachable_hosts = self.remove_from_hosts(&leftover).await;
+            leftover.set_leftover(batch_dir, &unreachable_hosts);
+            remaining_hosts.extend(unreachable_hosts);
         }
-        remaining
+        remaining_hosts
     }
 
-    async fn remove(&self, detached: &Detached) -> Vec<String> {
-        match self.replicas(detached) {
+    async fn remove_from_hosts(&self, detach_record: &DetachRecord) -> Vec<String> {
+        match self.replica_group(detach_record) {
             Ok(replicas) => replicas.remove().await,
-            Err(_) => detached.hosts().map(|host| host.name.clone()).collect(),
+            Err(_) => detach_record.hosts().map(|host| host.name.clone()).collect(),
         }
     }
 
-    /// Returns true if a process has the batch directory open, to run the batch or to download it.
+    /// Returns `true` if a process has locked the batch directory, either to run the batch or to download it.
     pub(crate) fn is_directory_in_use(&self) -> bool {
-        lock::holder(&self.batch.path).is_some()
+        lock::batch_holder(&self.batch.path).is_some()
     }
 }
 
-/// Finds a batch that another machine has started, by a prefix of its ID, on one of these hosts.
-pub async fn find(cluster: &Cluster, prefix: &str) -> Result<(Origin, Detached), Error> {
-    let transport: Arc<dyn Transport> = Arc::new(Direct);
-    let mut problem = Error::usage("no host specified").with_hint("specify one of the batch's hosts with --hosts HOST");
+/// Searches the hosts of `cluster` for a batch that another machine started and whose ID starts with `prefix`.
+pub async fn find_remote_batch(cluster: &Cluster, prefix: &str) -> Result<(InitialBatchState, DetachRecord), Error> {
+    let transport: Arc<dyn Transport> = Arc::new(DirectTransport);
+    let mut last_error =
+        Error::usage("no host specified").with_hint("specify one of the batch's hosts with --hosts HOST");
     for host in &cluster.hosts {
         let replicas = vec![host.clone()];
         let ssh = cluster.ssh.clone();
-        let adopted = Some(prefix.to_owned());
-        let mut detached =
-            Detached { replicas, workers: Vec::new(), ssh, secret: 0, adopted, protocol: Protocol::Raft };
-        let mut found = RaftGroup::new(&transport, &detached)?.origin().await;
-        if found.is_err()
-            && let Ok(origin) = LegacyGroup::new(&transport, &detached)?.origin().await
+        let adopted_id = Some(prefix.to_owned());
+        let mut detach_record =
+            DetachRecord { replicas, workers: Vec::new(), ssh, secret: 0, adopted_id, protocol: DaemonProtocol::Raft };
+        let mut result = RaftGroup::new(&transport, &detach_record)?.initial_state().await;
+        if result.is_err()
+            && let Ok(initial_state) = LegacyGroup::new(&transport, &detach_record)?.initial_state().await
         {
-            found = Ok(origin);
-            detached.protocol = Protocol::Legacy;
+            result = Ok(initial_state);
+            detach_record.protocol = DaemonProtocol::Legacy;
         }
-        match found {
-            Ok(origin) => {
-                detached.adopted = Some(origin.id.to_string());
-                return Ok((origin, detached));
+        match result {
+            Ok(initial_state) => {
+                detach_record.adopted_id = Some(initial_state.id.to_string());
+                return Ok((initial_state, detach_record));
             }
-            Err(error) => problem = Error::usage(format!("{}: {error}", host.name)),
+            Err(error) => last_error = Error::usage(format!("{}: {error}", host.name)),
         }
     }
-    Err(problem)
+    Err(last_error)
 }
 
-fn unavailable(detached: &Detached, problem: &Unavailable) -> Error {
-    let hosts = printable(&detached.replica_names().join(", "));
-    match problem {
-        Unavailable::Gone => Error::local(problem),
-        _ => Error::local(problem).with_hint(format!("try again when a majority of these hosts is up: {hosts}")),
+fn replica_group_error(detach_record: &DetachRecord, error: &ReplicaGroupError) -> Error {
+    let hosts = printable(&detach_record.replica_names().join(", "));
+    match error {
+        ReplicaGroupError::BatchRemoved => Error::local(error),
+        _ => Error::local(error).with_hint(format!("try again when a majority of these hosts is up: {hosts}")),
     }
 }

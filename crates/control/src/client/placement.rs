@@ -4,37 +4,38 @@ use std::cmp::Reverse;
 
 use titan_config::Error;
 use titan_config::cluster::{Host, Reach};
-use titan_config::text::{counted, printable};
+use titan_config::text::{pluralize, printable};
 
 use crate::membership::NodeId;
-use crate::protocol::Unreached;
+use crate::protocol::UnreachablePeers;
 
 const DEFAULT_REPLICAS: usize = 3;
-/// More replicas only slow the group down.
+/// Larger groups would only be slower.
 const MAX_REPLICAS: usize = 9;
 
 /// The user's choice of manager replicas.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub enum Placement {
-    /// Three if that many hosts reach each other, and otherwise one.
+pub enum ReplicaPlacement {
+    /// Three replicas if three hosts can all reach each other, and otherwise one.
     #[default]
     Default,
     Count(usize),
     Hosts(Vec<String>),
 }
 
-/// Returns true if a host keeps running without the local machine, from which pools without a login node are allocated.
+/// Returns `true` if `host` can keep running without the local machine. A pool without a login node cannot, because the
+/// local machine holds its allocation.
 pub fn can_run_detached(host: &Host) -> bool {
     host.login_node().is_some() || (host.reach != Reach::Local && host.pool().is_none())
 }
 
-/// Which daemons can connect to which. Both lists are in the order of the node IDs.
-pub(super) struct Connectivity {
+/// The result of probing the connections between all daemons. Both vectors are ordered by node ID.
+pub(super) struct ConnectivityMatrix {
     pub(super) hosts: Vec<String>,
-    pub(super) unreached: Vec<Unreached>,
+    pub(super) unreachable_peers: Vec<UnreachablePeers>,
 }
 
-impl Connectivity {
+impl ConnectivityMatrix {
     pub(super) fn ids(&self) -> impl Iterator<Item = NodeId> + use<> {
         1..=self.hosts.len() as NodeId
     }
@@ -43,48 +44,48 @@ impl Connectivity {
         &self.hosts[usize::from(id) - 1]
     }
 
-    /// Returns why one daemon cannot connect to another.
-    pub(super) fn problem(&self, from: NodeId, to: NodeId) -> Option<&String> {
-        self.unreached[usize::from(from) - 1].get(&to)
+    /// Returns the error that `from` got when connecting to `to`, or `None` if it succeeded.
+    pub(super) fn connection_error(&self, from: NodeId, to: NodeId) -> Option<&String> {
+        self.unreachable_peers[usize::from(from) - 1].get(&to)
     }
 
-    /// Returns replicas that all reach each other, preferring those that reach most other hosts.
-    pub(super) fn choose(&self, placement: &Placement) -> Result<Vec<NodeId>, Error> {
-        const OPEN_PORTS: &str = "set [scheduler] ports in the cluster file to ports that the firewalls allow";
+    /// Chooses replicas that can all reach each other, preferring hosts that can reach the most other hosts.
+    pub(super) fn choose_replicas(&self, placement: &ReplicaPlacement) -> Result<Vec<NodeId>, Error> {
+        const OPEN_PORTS_HINT: &str = "set [scheduler] ports in the cluster file to ports that the firewalls allow";
         let replicas = match placement {
-            Placement::Default => {
+            ReplicaPlacement::Default => {
                 let group = self.largest_group(DEFAULT_REPLICAS);
-                // Two are worse than one, because both would have to be up.
+                // Two replicas are less available than one, because a quorum would need both.
                 if group.len() < DEFAULT_REPLICAS { group[..1].to_vec() } else { group }
             }
-            Placement::Count(count) => match self.largest_group(*count) {
+            ReplicaPlacement::Count(count) => match self.largest_group(*count) {
                 group if group.len() == *count => group,
                 group => {
-                    let problem = format!(
+                    let message = format!(
                         "cannot start {count} manager replicas: the largest group of hosts that can all reach each other has only {}",
-                        counted(group.len() as u64, "host")
+                        pluralize(group.len() as u64, "host")
                     );
-                    return Err(Error::usage(problem).with_hint(format!("lower --managers, or {OPEN_PORTS}")));
+                    return Err(Error::usage(message).with_hint(format!("lower --managers, or {OPEN_PORTS_HINT}")));
                 }
             },
-            Placement::Hosts(names) => self.ids_of(names)?,
+            ReplicaPlacement::Hosts(names) => self.resolve_hosts(names)?,
         };
         if replicas.len() > MAX_REPLICAS {
             return Err(Error::usage(format!("a batch can have at most {MAX_REPLICAS} manager replicas")));
         }
         let mut pairs = replicas.iter().flat_map(|from| replicas.iter().map(move |to| (*from, *to)));
-        match pairs.find_map(|(from, to)| Some((from, to, self.problem(from, to)?))) {
+        match pairs.find_map(|(from, to)| Some((from, to, self.connection_error(from, to)?))) {
             None => Ok(replicas),
-            Some((from, to, problem)) => {
-                let problem =
-                    format!("{} and {} cannot connect to each other: {problem}", self.host(from), self.host(to));
-                Err(Error::usage(printable(&problem))
-                    .with_hint(format!("{OPEN_PORTS}; behind NAT, set the host's 'advertise' key")))
+            Some((from, to, error)) => {
+                let message =
+                    format!("{} and {} cannot connect to each other: {error}", self.host(from), self.host(to));
+                Err(Error::usage(printable(&message))
+                    .with_hint(format!("{OPEN_PORTS_HINT}; behind NAT, set the host's 'advertise' key")))
             }
         }
     }
 
-    fn ids_of(&self, names: &[String]) -> Result<Vec<NodeId>, Error> {
+    fn resolve_hosts(&self, names: &[String]) -> Result<Vec<NodeId>, Error> {
         let mut ids = Vec::new();
         for name in names {
             let id = self.ids().find(|id| self.host(*id) == name).ok_or_else(|| {
@@ -98,21 +99,23 @@ impl Connectivity {
         Ok(ids)
     }
 
-    /// Grows a group greedily from each starting point, and returns the first of the largest.
-    fn largest_group(&self, limit: usize) -> Vec<NodeId> {
+    /// Finds a large group of mutually connected daemons. Grows a group greedily from each daemon, and returns the
+    /// first group of maximum size.
+    fn largest_group(&self, max_size: usize) -> Vec<NodeId> {
         let mut ids: Vec<NodeId> = self.ids().collect();
-        titan_collections::sort_by_key(&mut ids, |id| self.unreached[usize::from(*id) - 1].len());
-        let grow = |first: usize| {
+        titan_collections::sort_by_key(&mut ids, |id| self.unreachable_peers[usize::from(*id) - 1].len());
+        let grow_from = |start_index: usize| {
             let mut group: Vec<NodeId> = Vec::new();
-            for &id in ids[first..].iter().chain(&ids[..first]) {
-                let is_connected = |other: &NodeId| self.problem(id, *other).or(self.problem(*other, id)).is_none();
-                if group.len() < limit && group.iter().all(is_connected) {
+            for &id in ids[start_index..].iter().chain(&ids[..start_index]) {
+                let is_connected =
+                    |other: &NodeId| self.connection_error(id, *other).or(self.connection_error(*other, id)).is_none();
+                if group.len() < max_size && group.iter().all(is_connected) {
                     group.push(id);
                 }
             }
             group
         };
-        (0..ids.len()).map(grow).min_by_key(|group| Reverse(group.len())).unwrap_or_default()
+        (0..ids.len()).map(grow_from).min_by_key(|group| Reverse(group.len())).unwrap_or_default()
     }
 }
 
@@ -120,45 +123,50 @@ impl Connectivity {
 mod tests {
     use super::*;
 
-    /// Chooses among the hosts `h1`, `h2` and so on. `blocked` lists who cannot connect to whom.
-    fn choose(hosts: NodeId, blocked: &[(NodeId, NodeId)], placement: &Placement) -> Result<Vec<NodeId>, String> {
-        let unreached = |id| blocked.iter().filter(|it| it.0 == id).map(|it| (it.1, "refused".to_owned())).collect();
-        let connectivity = Connectivity {
-            hosts: (1..=hosts).map(|id| format!("h{id}")).collect(),
-            unreached: (1..=hosts).map(unreached).collect(),
+    /// Chooses replicas among hosts named `h1`, `h2` and so on. `blocked` lists the `(from, to)` connections that fail.
+    fn choose(
+        host_count: NodeId,
+        blocked: &[(NodeId, NodeId)],
+        placement: &ReplicaPlacement,
+    ) -> Result<Vec<NodeId>, String> {
+        let unreachable_peers =
+            |id| blocked.iter().filter(|pair| pair.0 == id).map(|pair| (pair.1, "refused".to_owned())).collect();
+        let connectivity = ConnectivityMatrix {
+            hosts: (1..=host_count).map(|id| format!("h{id}")).collect(),
+            unreachable_peers: (1..=host_count).map(unreachable_peers).collect(),
         };
-        connectivity.choose(placement).map_err(|error| error.problem)
+        connectivity.choose_replicas(placement).map_err(|error| error.problem)
     }
 
-    fn named(hosts: &[&str]) -> Placement {
-        Placement::Hosts(hosts.iter().map(|host| (*host).to_owned()).collect())
-    }
-
-    #[test]
-    fn the_default_is_three_replicas_that_reach_each_other_or_else_one() {
-        assert_eq!(choose(4, &[], &Placement::Default).unwrap(), [1, 2, 3]);
-        assert_eq!(choose(4, &[(1, 2), (3, 2), (4, 2)], &Placement::Default).unwrap().len(), 3);
-        assert!(!choose(4, &[(1, 2), (3, 2), (4, 2)], &Placement::Default).unwrap().contains(&2));
-        assert_eq!(choose(2, &[], &Placement::Default).unwrap(), [1]);
-        assert_eq!(choose(3, &[(2, 3)], &Placement::Default).unwrap(), [1]);
+    fn host_placement(hosts: &[&str]) -> ReplicaPlacement {
+        ReplicaPlacement::Hosts(hosts.iter().map(|host| (*host).to_owned()).collect())
     }
 
     #[test]
-    fn a_host_that_reaches_more_others_is_preferred() {
-        assert_eq!(choose(2, &[(1, 2)], &Placement::Count(1)).unwrap(), [2]);
+    fn default_is_three_connected_replicas_or_one() {
+        assert_eq!(choose(4, &[], &ReplicaPlacement::Default).unwrap(), [1, 2, 3]);
+        assert_eq!(choose(4, &[(1, 2), (3, 2), (4, 2)], &ReplicaPlacement::Default).unwrap().len(), 3);
+        assert!(!choose(4, &[(1, 2), (3, 2), (4, 2)], &ReplicaPlacement::Default).unwrap().contains(&2));
+        assert_eq!(choose(2, &[], &ReplicaPlacement::Default).unwrap(), [1]);
+        assert_eq!(choose(3, &[(2, 3)], &ReplicaPlacement::Default).unwrap(), [1]);
     }
 
     #[test]
-    fn named_hosts_keep_their_order_and_count_once() {
-        assert_eq!(choose(3, &[], &named(&["h3", "h1", "h3"])).unwrap(), [3, 1]);
+    fn best_connected_host_is_preferred() {
+        assert_eq!(choose(2, &[(1, 2)], &ReplicaPlacement::Count(1)).unwrap(), [2]);
     }
 
     #[test]
-    fn an_impossible_placement_is_refused_with_the_reason() {
-        let problem = |placement| choose(2, &[(2, 1)], &placement).unwrap_err();
-        assert!(problem(Placement::Count(2)).ends_with("each other has only 1 host"));
-        assert_eq!(problem(named(&["h1", "h2"])), "h2 and h1 cannot connect to each other: refused");
-        assert!(problem(named(&["x"])).starts_with("cannot run a manager replica on 'x'"));
-        assert!(choose(11, &[], &Placement::Count(11)).unwrap_err().contains("at most 9"));
+    fn named_hosts_keep_order_and_are_deduplicated() {
+        assert_eq!(choose(3, &[], &host_placement(&["h3", "h1", "h3"])).unwrap(), [3, 1]);
+    }
+
+    #[test]
+    fn impossible_placement_is_rejected_with_reason() {
+        let error_message = |placement| choose(2, &[(2, 1)], &placement).unwrap_err();
+        assert!(error_message(ReplicaPlacement::Count(2)).ends_with("each other has only 1 host"));
+        assert_eq!(error_message(host_placement(&["h1", "h2"])), "h2 and h1 cannot connect to each other: refused");
+        assert!(error_message(host_placement(&["x"])).starts_with("cannot run a manager replica on 'x'"));
+        assert!(choose(11, &[], &ReplicaPlacement::Count(11)).unwrap_err().contains("at most 9"));
     }
 }

@@ -1,4 +1,4 @@
-//! What a client needs of the manager replicas of a detached batch, whichever protocol they speak.
+//! The client's interface to the manager replicas of a detached batch, independent of their protocol.
 
 use std::io;
 use std::path::Path;
@@ -7,66 +7,67 @@ use bytes::Bytes;
 use titan_engine::driver::notification::Notification;
 use titan_launch::LaunchError;
 use titan_proto::id::BatchId;
-use titan_store::live::{Live, LiveGroup};
-use titan_store::request::{Request, Response};
-use titan_store::specification::Specification;
+use titan_store::progress::{BatchProgress, RaftGroupProgress};
+use titan_store::request::{BatchRequest, BatchResponse};
+use titan_store::specification::BatchSpecification;
 use titan_store::system::BoxFuture;
 use tokio::sync::mpsc;
 
-use super::wait::Wait;
+use super::wait::ResponseWaiter;
 use crate::connection::CallError;
-use crate::record::Record;
-use crate::transfer::Source;
+use crate::record::RecordHeader;
+use crate::transfer::UploadEntry;
 
-pub(super) trait Replicas: Send + Sync {
-    /// Returns the progress. Without a leader, it is that of the log, and says why there is none.
-    fn status(&self) -> BoxFuture<'_, Result<Live, Unavailable>>;
+pub(super) trait ReplicaGroup: Send + Sync {
+    /// Returns the batch's progress. If there is no leader, the progress is computed from a replica's log, and includes
+    /// the reason why there is no leader.
+    fn status(&self) -> BoxFuture<'_, Result<BatchProgress, ReplicaGroupError>>;
 
-    /// Uploads `files`, then waits until the leader has committed or refused the request.
+    /// Uploads `files`, sends `request`, and waits until the leader has committed or rejected it.
     fn request<'a>(
         &'a self,
-        request: &'a Request,
-        files: &'a [Source],
-        wait: &'a Wait<'_>,
-    ) -> BoxFuture<'a, Result<Response, Unavailable>>;
+        request: &'a BatchRequest,
+        files: &'a [UploadEntry],
+        waiter: &'a ResponseWaiter<'_>,
+    ) -> BoxFuture<'a, Result<BatchResponse, ReplicaGroupError>>;
 
-    /// Restarts all daemons that are down, and streams the log from a position on. Returns `Ok` when it is time to choose
-    /// another replica.
-    fn follow(&self, from: u64, items: mpsc::Sender<Item>) -> BoxFuture<'_, Result<(), Unavailable>>;
+    /// Restarts any daemons that are down, and streams the log from position `from`. Returns `Ok` when the caller
+    /// should call again to switch to another replica.
+    fn follow(&self, from: u64, events: mpsc::Sender<FollowEvent>) -> BoxFuture<'_, Result<(), ReplicaGroupError>>;
 
-    /// Returns the batch as it was handed over.
-    fn origin(&self) -> BoxFuture<'_, Result<Origin, Unavailable>>;
+    /// Returns the state of the batch as of the handover.
+    fn initial_state(&self) -> BoxFuture<'_, Result<InitialBatchState, ReplicaGroupError>>;
 
     /// Downloads the checkpoints of the tasks that have not completed into a new directory.
-    fn checkpoints<'a>(&'a self, _directory: &'a Path) -> BoxFuture<'a, Result<(), Unavailable>> {
-        Box::pin(async { Err(Unavailable::NoCheckpoints) })
+    fn download_checkpoints<'a>(&'a self, _directory: &'a Path) -> BoxFuture<'a, Result<(), ReplicaGroupError>> {
+        Box::pin(async { Err(ReplicaGroupError::NoCheckpoints) })
     }
 
-    /// Returns the diagnostic log of each replica's host.
-    fn diagnostics(&self) -> BoxFuture<'_, Vec<ManagerLog>>;
+    /// Returns the diagnostic log of each replica.
+    fn diagnostics(&self) -> BoxFuture<'_, Vec<ReplicaDiagnostics>>;
 
-    /// Removes the batch from all hosts, and returns those that could not be reached.
+    /// Removes the batch from all hosts. Returns the hosts that could not be reached.
     fn remove(&self) -> BoxFuture<'_, Vec<String>>;
 }
 
-/// The name of a replica's host, and its diagnostic log or why that cannot be fetched.
-pub type ManagerLog = (String, Result<Vec<u8>, Unavailable>);
+/// The name of a replica's host, paired with its diagnostic log or the error that prevented fetching the log.
+pub type ReplicaDiagnostics = (String, Result<Vec<u8>, ReplicaGroupError>);
 
-/// Part of the stream of [`Replicas::follow`].
-pub(super) enum Item {
-    /// The record at the next position, and its body.
-    Record(Record, Bytes),
+/// An event in the stream from [`ReplicaGroup::follow`].
+pub(super) enum FollowEvent {
+    /// The header and body of the next record in the log.
+    Record(RecordHeader, Bytes),
     UpToDate,
     Notification(Notification),
-    Status(Box<Live>),
+    Status(Box<BatchProgress>),
 }
 
-/// Why the replicas cannot answer a question.
+/// An error from an operation on a [`ReplicaGroup`].
 #[derive(Debug, thiserror::Error)]
-pub enum Unavailable {
-    /// No replica has the batch any more.
+pub enum ReplicaGroupError {
+    /// No replica has the batch anymore.
     #[error("the batch no longer exists on its hosts")]
-    Gone,
+    BatchRemoved,
     #[error(transparent)]
     Launch(#[from] LaunchError),
     #[error(transparent)]
@@ -75,12 +76,12 @@ pub enum Unavailable {
     Io(#[from] io::Error),
     #[error("no host responded")]
     NoResponse,
-    /// Each host, with its problem.
-    #[error("{}", .0.iter().map(|(host, problem)| format!("{host}: {problem}")).collect::<Vec<_>>().join("; "))]
+    /// Every host failed. Contains each host's name and error message.
+    #[error("{}", .0.iter().map(|(host, error)| format!("{host}: {error}")).collect::<Vec<_>>().join("; "))]
     AllFailed(Vec<(String, String)>),
-    #[error("{}", explain(group, *replicas))]
-    NoQuorum { group: LiveGroup, replicas: usize },
-    #[error("no leader found among the manager replicas: {}", with_reasons(.0))]
+    #[error("{}", explain_stall(group, *replicas))]
+    NoQuorum { group: RaftGroupProgress, replicas: usize },
+    #[error("no leader found among the manager replicas: {}", format_host_reasons(.0))]
     NoLeader(Vec<(String, String)>),
     #[error("the host returned an invalid batch ID")]
     InvalidId,
@@ -92,37 +93,37 @@ pub enum Unavailable {
     NoDiagnostics,
 }
 
-/// Explains why a group does not run its batch.
-pub(super) fn explain(group: &LiveGroup, replicas: usize) -> String {
+/// Returns a message that explains why `group` is not running its batch.
+pub(super) fn explain_stall(group: &RaftGroupProgress, replica_count: usize) -> String {
     match (&group.leader, group.has_quorum) {
         (_, false) => format!(
-            "no quorum: the batch is paused until {} of its {replicas} manager replicas {} up; missing: {}",
-            replicas / 2 + 1,
-            if replicas == 1 { "is" } else { "are" },
-            with_reasons(&group.missing)
+            "no quorum: the batch is paused until {} of its {replica_count} manager replicas {} up; missing: {}",
+            replica_count / 2 + 1,
+            if replica_count == 1 { "is" } else { "are" },
+            format_host_reasons(&group.unavailable)
         ),
         (Some(leader), true) => format!("the new leader, {leader}, is recovering the batch"),
         (None, true) => "the manager replicas are electing a leader".to_owned(),
     }
 }
 
-fn with_reasons(hosts: &[(String, String)]) -> String {
+fn format_host_reasons(hosts: &[(String, String)]) -> String {
     hosts.iter().map(|(host, reason)| format!("{host} ({reason})")).collect::<Vec<_>>().join(", ")
 }
 
-/// A batch as it was handed over.
-pub struct Origin {
+/// The state of a batch at the time of its handover.
+pub struct InitialBatchState {
     pub id: BatchId,
-    pub specification: Specification,
+    pub specification: BatchSpecification,
     pub journal: Vec<u8>,
 }
 
-impl Origin {
-    pub(super) fn parse(id: &str, specification: &[u8], journal: Vec<u8>) -> Result<Self, Unavailable> {
-        let id = BatchId::parse(id).ok_or(Unavailable::InvalidId)?;
+impl InitialBatchState {
+    pub(super) fn parse(id: &str, specification: &[u8], journal: Vec<u8>) -> Result<Self, ReplicaGroupError> {
+        let id = BatchId::parse(id).ok_or(ReplicaGroupError::InvalidId)?;
         Ok(Self {
             id,
-            specification: Specification::of_bytes(specification).ok_or(Unavailable::Incompatible)?,
+            specification: BatchSpecification::from_bytes(specification).ok_or(ReplicaGroupError::Incompatible)?,
             journal,
         })
     }

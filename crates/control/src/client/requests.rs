@@ -1,98 +1,108 @@
 //! Sends requests to a batch's manager.
 //!
-//! A request is sent only to a manager that has just responded, so none is left waiting for a suspended one, whichever
-//! release it is. If the client goes away after sending, the manager drops the request unless it has already applied it.
+//! A request is sent only to a manager that has just responded. This ensures that no request stays queued at a
+//! suspended manager, regardless of the manager's release. If the client exits after sending a request, the manager
+//! drops the request unless it has already applied it.
 
 use std::time::Duration;
 
 use titan_config::Error;
-use titan_engine::tasks::inputs::Inputs;
-use titan_store::detached::Detached;
+use titan_engine::tasks::inputs::RequiredInputs;
+use titan_store::detached::DetachRecord;
 use titan_store::mailbox;
-use titan_store::owner::Owner;
-use titan_store::request::{Request, Response};
+use titan_store::owner::BatchOwner;
+use titan_store::request::{BatchRequest, BatchResponse};
 use tokio::time::sleep;
 
-use super::wait::Wait;
-use super::{Client, LOCAL_POLL_INTERVAL, legacy, unavailable};
-use crate::transfer::Source;
+use super::wait::ResponseWaiter;
+use super::{BatchClient, LOCAL_POLL_INTERVAL, legacy, replica_group_error};
+use crate::transfer::UploadEntry;
 
 const PING_INTERVAL: Duration = Duration::from_millis(500);
 
-/// What became of a request that was not refused.
+/// The outcome of a request that was not rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Delivery {
+pub enum RequestDelivery {
     /// The request is in the log, and takes effect even if the manager crashes.
     Committed,
-    /// The batch is interrupted or finished.
+    /// The request was not delivered, because the batch is interrupted or finished.
     NoManager,
 }
 
-impl Client {
-    /// Sends a request to the manager, and follows the batch if it moves meanwhile. `files` are inputs that the request needs.
-    pub async fn request(&self, request: &Request, files: &Inputs) -> Result<Delivery, Error> {
-        let wait = Wait::new(self);
-        match wait.run(self.request_from_owner(request, files, &wait)).await? {
-            Some(response) => Ok(response.map(|()| Delivery::Committed)?),
-            None => Ok(Delivery::NoManager),
+impl BatchClient {
+    /// Sends a request to the manager, and retries with the new owner if the batch changes owners in the meantime.
+    /// `inputs` lists the files that the request needs.
+    pub async fn request(&self, request: &BatchRequest, inputs: &RequiredInputs) -> Result<RequestDelivery, Error> {
+        let waiter = ResponseWaiter::new(self);
+        match waiter.run(self.send_to_owner(request, inputs, &waiter)).await? {
+            Some(response) => Ok(response.map(|()| RequestDelivery::Committed)?),
+            None => Ok(RequestDelivery::NoManager),
         }
     }
 
-    /// Returns the number of tasks, for a request that depends on it.
+    /// Returns the total number of tasks in the batch. Uses the same timeouts as a request.
     pub async fn count_tasks(&self) -> Result<u64, Error> {
-        Ok(Wait::new(self).run(self.query_status()).await?.live.total)
+        Ok(ResponseWaiter::new(self).run(self.query_status()).await?.progress.total)
     }
 
-    /// Fails if a local process runs the batch and does not respond.
+    /// Fails if a local process runs the batch but does not respond.
     pub async fn check_local_manager(&self) -> Result<(), Error> {
-        Wait::new(self).run(async { self.ping().await.map(drop) }).await
+        ResponseWaiter::new(self).run(async { self.ping().await.map(drop) }).await
     }
 
-    /// Requests a step of a handover, which may take any time while the manager responds to pings. Releasing the handover
-    /// lock undoes the step, so it can always be withdrawn. Returns `None` once the manager's process has closed the batch.
-    pub(super) async fn request_handover_step(&self, request: &Request) -> Result<Option<Response>, Error> {
-        let wait = Wait::new(self);
-        let pings = async {
+    /// Asks the local manager to perform a step of a handover. Returns `None` if the manager's process closes the batch
+    /// without responding.
+    ///
+    /// The step does not time out as long as the manager responds to pings. The request can always be withdrawn,
+    /// because releasing the handover lock undoes the step.
+    pub(super) async fn request_handover_step(&self, request: &BatchRequest) -> Result<Option<BatchResponse>, Error> {
+        let waiter = ResponseWaiter::new(self);
+        let ping_loop = async {
             loop {
                 sleep(PING_INTERVAL).await;
                 if matches!(self.ping().await, Ok(true)) {
-                    wait.record_progress();
+                    waiter.record_progress();
                 }
             }
         };
         let exchange = async {
             let response = tokio::select! {
                 response = mailbox::call(&self.batch.path, request) => response?,
-                never = pings => never,
+                never = ping_loop => never,
             };
-            // A process that has stopped scheduling concludes the batch once it has delivered all results.
+            // A process that has stopped scheduling may still be delivering results. Wait for it to finalize the batch.
             while response.is_none() && self.is_directory_in_use() {
                 sleep(LOCAL_POLL_INTERVAL).await;
             }
             Ok(response)
         };
-        wait.run(exchange).await
+        waiter.run(exchange).await
     }
 
     /// Returns `None` if the batch has no manager.
-    async fn request_from_owner(
+    async fn send_to_owner(
         &self,
-        request: &Request,
-        files: &Inputs,
-        wait: &Wait<'_>,
-    ) -> Result<Option<Response>, Error> {
+        request: &BatchRequest,
+        inputs: &RequiredInputs,
+        waiter: &ResponseWaiter<'_>,
+    ) -> Result<Option<BatchResponse>, Error> {
         loop {
             let response = match self.owner() {
-                // A batch can be cancelled without a manager, so it does not matter whether that request has arrived.
-                Owner::Nobody if !wait.was_sent() || *request == Request::Cancel => return Ok(None),
-                Owner::Nobody => return Err(Error::local("it stopped before it responded")),
-                Owner::Handover(_) => None,
-                Owner::Process(_) => self.request_locally(request, wait).await?,
-                Owner::Hosts(detached) => {
-                    match self.replicas(&detached)?.request(request, &Source::inputs(files)?, wait).await {
+                // A batch can be cancelled without a manager, so it does not matter whether a cancel request was
+                // received.
+                BatchOwner::Unowned if !waiter.was_sent() || *request == BatchRequest::Cancel => return Ok(None),
+                BatchOwner::Unowned => return Err(Error::local("it stopped before it responded")),
+                BatchOwner::Handover(_) => None,
+                BatchOwner::Process(_) => self.send_to_local_manager(request, waiter).await?,
+                BatchOwner::Hosts(detach_record) => {
+                    match self
+                        .replica_group(&detach_record)?
+                        .request(request, &UploadEntry::list_inputs(inputs)?, waiter)
+                        .await
+                    {
                         Ok(response) => Some(response),
-                        Err(_) if Detached::of(&self.batch.path).is_none() => None,
-                        Err(problem) => return Err(unavailable(&detached, &problem)),
+                        Err(_) if DetachRecord::read(&self.batch.path).is_none() => None,
+                        Err(error) => return Err(replica_group_error(&detach_record, &error)),
                     }
                 }
             };
@@ -104,30 +114,34 @@ impl Client {
     }
 
     /// Returns `None` if the process no longer runs the batch.
-    async fn request_locally(&self, request: &Request, wait: &Wait<'_>) -> Result<Option<Response>, Error> {
-        let path = &self.batch.path;
-        if legacy::request_locally(path, request).await? {
+    async fn send_to_local_manager(
+        &self,
+        request: &BatchRequest,
+        waiter: &ResponseWaiter<'_>,
+    ) -> Result<Option<BatchResponse>, Error> {
+        let batch_dir = &self.batch.path;
+        if legacy::try_send_request(batch_dir, request).await? {
             return Ok(Some(Ok(())));
         }
         if !self.ping().await? {
             return Ok(None);
         }
-        wait.record_send();
-        self.call_process(request).await
+        waiter.record_send();
+        self.call_local_process(request).await
     }
 
-    /// Waits for a sign of life. Returns false if no local process takes requests.
+    /// Waits until the local manager responds. Returns `false` if no local process accepts requests.
     async fn ping(&self) -> Result<bool, Error> {
-        // Titan 0.3.0 refuses this request, which is a response too.
-        Ok(self.call_process(&Request::Ping).await?.is_some())
+        // Titan 0.3.0 rejects pings, but a rejection also proves that the manager is responsive.
+        Ok(self.call_local_process(&BatchRequest::Ping).await?.is_some())
     }
 
-    async fn call_process(&self, request: &Request) -> Result<Option<Response>, Error> {
-        let path = &self.batch.path;
+    async fn call_local_process(&self, request: &BatchRequest) -> Result<Option<BatchResponse>, Error> {
+        let batch_dir = &self.batch.path;
         tokio::select! {
-            response = mailbox::call(path, request) => Ok(response?),
-            // The process that is left may be a download, which answers nothing.
-            () = async { while Detached::of(path).is_none() { sleep(LOCAL_POLL_INTERVAL).await } } => Ok(None),
+            response = mailbox::call(batch_dir, request) => Ok(response?),
+            // Stop waiting once the batch is detached. The local process may then be a download, which never responds.
+            () = async { while DetachRecord::read(batch_dir).is_none() { sleep(LOCAL_POLL_INTERVAL).await } } => Ok(None),
         }
     }
 }

@@ -1,4 +1,5 @@
-//! A temporary copy of a detached batch, for commands that read its log and its output without downloading it for good.
+//! Creates a temporary local copy of a detached batch, for commands that read its log and output without changing the
+//! batch directory.
 
 use std::fs;
 use std::path::PathBuf;
@@ -6,153 +7,171 @@ use std::sync::Arc;
 
 use titan_collections::{SortedMap, SortedSet};
 use titan_config::Error;
-use titan_manager::journal::{Boot, Entry, Past};
-use titan_manager::{Record, TaskEnd};
+use titan_manager::journal::{BootId, JournalEntry, RecoveredState};
+use titan_manager::{ManagerRecord, TaskOutcome};
 use titan_proto::id::AttemptId;
-use titan_store::detached::Detached;
+use titan_store::detached::DetachRecord;
 use titan_store::journal;
-use titan_store::journal::Journal;
-use titan_store::spool::spool_of;
-use titan_store::system::{Os, System};
+use titan_store::journal::BatchJournal;
+use titan_store::spool::batch_spool;
+use titan_store::system::{RealSystem, System};
 use tokio::sync::mpsc;
 
-use super::Client;
-use super::download::{Assembler, MAX_QUEUED};
-use super::replicas::Item;
-use crate::record::result_of;
+use super::BatchClient;
+use super::download::{MAX_QUEUED_EVENTS, ResultAssembler};
+use super::replicas::FollowEvent;
+use crate::record::referenced_result;
 
-/// A batch directory as it would be after a download. It is removed on drop.
+/// A temporary batch directory with the contents that a download would produce. It is removed on drop.
 #[derive(Debug)]
-pub struct Snapshot {
+pub struct DetachedBatchSnapshot {
     pub path: PathBuf,
 }
 
-impl Drop for Snapshot {
+impl Drop for DetachedBatchSnapshot {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.path);
     }
 }
 
-impl Client {
-    /// Returns `None` if the batch is not detached, so that its own directory is complete.
-    pub async fn snapshot(&self) -> Result<Option<Snapshot>, Error> {
-        let Some(detached) = Detached::of(&self.batch.path) else { return Ok(None) };
-        match self.take_snapshot(&detached).await {
-            // A download has finished meanwhile.
-            Err(_) if titan_store::ended::EndMark::read(&self.batch.path).is_some() => Ok(None),
-            taken => taken.map(Some),
+impl BatchClient {
+    /// Takes a snapshot of a detached batch. Returns `None` if the batch is not detached, in which case its own
+    /// directory is up to date.
+    pub async fn snapshot(&self) -> Result<Option<DetachedBatchSnapshot>, Error> {
+        let Some(detach_record) = DetachRecord::read(&self.batch.path) else { return Ok(None) };
+        match self.take_snapshot(&detach_record).await {
+            // A concurrent download has finished and removed the batch from its hosts.
+            Err(_) if titan_store::end_marker::EndMarker::read(&self.batch.path).is_some() => Ok(None),
+            result => result.map(Some),
         }
     }
 
-    async fn take_snapshot(&self, detached: &Detached) -> Result<Snapshot, Error> {
-        let cannot = |problem: &dyn std::fmt::Display| {
-            Error::hosts(format!("cannot query the batch's manager replicas: {problem}"))
-        };
-        let replicas = self.replicas(detached)?;
-        let live = self.reporting_silence(replicas.status()).await.map_err(|problem| cannot(&problem))?;
-        let snapshot = Snapshot { path: self.batch.path.join(format!("snapshot-{}", std::process::id())) };
-        let spool = spool_of(&snapshot.path);
-        let mut past = Past::default();
-        spool.prepare()?;
+    async fn take_snapshot(&self, detach_record: &DetachRecord) -> Result<DetachedBatchSnapshot, Error> {
+        let query_error =
+            |error: &dyn std::fmt::Display| Error::hosts(format!("cannot query the batch's manager replicas: {error}"));
+        let replicas = self.replica_group(detach_record)?;
+        let progress = self.with_slow_response_notice(replicas.status()).await.map_err(|error| query_error(&error))?;
+        let snapshot = DetachedBatchSnapshot { path: self.batch.path.join(format!("snapshot-{}", std::process::id())) };
+        let spool = batch_spool(&snapshot.path);
+        let mut recovered = RecoveredState::default();
+        spool.create_dir()?;
         spool.retain_output();
-        fs::copy(self.batch.path.join(journal::FILE), snapshot.path.join(journal::FILE))?;
-        let system: Arc<dyn System> = Arc::new(Os);
-        let mut overlap = Overlap::default();
-        let journal = Journal::open(&system, &snapshot.path, |entry, is_sure| {
+        fs::copy(self.batch.path.join(journal::JOURNAL_FILE), snapshot.path.join(journal::JOURNAL_FILE))?;
+        let system: Arc<dyn System> = Arc::new(RealSystem);
+        let mut overlap = JournalOverlap::default();
+        let journal = BatchJournal::open(&system, &snapshot.path, |entry, is_synced| {
             overlap.add(&entry);
-            past.add(entry, is_sure);
+            recovered.add(entry, is_synced);
         })
         .map_err(Error::local)?;
-        live.write(&snapshot.path)?;
-        if past.ended.is_some_and(|end| end.is_final) {
+        progress.write(&snapshot.path)?;
+        if recovered.exit.is_some_and(|exit| exit.is_final) {
             return Ok(snapshot);
         }
-        past.downloaded.0 = overlap.start();
-        let mut assembler = Assembler::new(&spool, &past);
-        let applied = past.downloaded.1;
+        recovered.download_positions.0 = overlap.start_position();
+        let mut assembler = ResultAssembler::new(&spool, &recovered);
+        let first_unapplied_position = recovered.download_positions.1;
         loop {
-            let (sender, mut items) = mpsc::channel(MAX_QUEUED);
-            let following = replicas.follow(assembler.next, sender);
-            let storing = async {
-                while let Some(item) = items.recv().await {
-                    match item {
-                        Item::Record(record, body) => {
-                            let Some((entries, _)) = assembler.add(record, &body)? else { continue };
-                            let is_after_cursor = assembler.next > applied;
-                            // This machine has the earlier results, of which only a part may have been sent again.
-                            let mut results = entries.iter().filter_map(result_of).filter(|_| is_after_cursor);
-                            results.try_for_each(|(task, attempt)| spool.keep(attempt, task))?;
-                            journal.append(overlap.missing(entries, is_after_cursor), None);
+            let (sender, mut events) = mpsc::channel(MAX_QUEUED_EVENTS);
+            let follow = replicas.follow(assembler.next_position, sender);
+            let store = async {
+                while let Some(event) = events.recv().await {
+                    match event {
+                        FollowEvent::Record(header, body) => {
+                            let Some((entries, _)) = assembler.add_record(header, &body)? else { continue };
+                            let is_after_cursor = assembler.next_position > first_unapplied_position;
+                            // Skip results before the cursor: this machine already has them, and they may have been
+                            // downloaded again only in part.
+                            let mut results = entries.iter().filter_map(referenced_result).filter(|_| is_after_cursor);
+                            results.try_for_each(|(task, attempt)| spool.assign(attempt, task))?;
+                            journal.append(overlap.filter_missing(entries, is_after_cursor), None);
                         }
-                        Item::UpToDate => return Ok(true),
-                        Item::Notification(_) | Item::Status(_) => {}
+                        FollowEvent::UpToDate => return Ok(true),
+                        FollowEvent::Notification(_) | FollowEvent::Status(_) => {}
                     }
                 }
                 Ok::<_, Error>(false)
             };
             tokio::select! {
-                is_complete = storing => if is_complete? {
+                is_complete = store => if is_complete? {
                     journal.sync()?;
                     return Ok(snapshot);
                 },
-                Err(problem) = following => return Err(cannot(&problem)),
+                Err(error) = follow => return Err(query_error(&error)),
             }
         }
     }
 }
 
-/// Where the local journal is ahead of its download cursor, or behind it.
+/// Tracks how the local journal overlaps the replicated log, so that a snapshot neither repeats nor omits entries.
 ///
-/// A download logs the entries of a record before it moves the cursor. It logs the end of a task with output files when
-/// it has committed them, which may be before or after it reads the leader's entry for that end.
+/// The download cursor alone is not enough, for two reasons:
+/// - A download logs the entries of a record before it advances the cursor, so the journal can be ahead of the cursor.
+/// - For a task with output files, a download logs the finish entry only once it has committed the files. This may
+///   happen before or after it reads the leader's finish entry, so the journal can be either ahead or behind.
 #[derive(Default)]
-struct Overlap {
-    /// The position from which the download would continue.
+struct JournalOverlap {
+    /// The position from which the download would resume.
     cursor: u64,
-    /// The entries since the cursor last moved. `None` until the download starts.
-    after_cursor: Option<Vec<Entry>>,
-    /// The attempts whose files are not committed yet, each with the cursor from before its result.
-    committing: SortedMap<AttemptId, u64>,
-    committed: SortedSet<AttemptId>,
+    /// The entries logged since the cursor last advanced. `None` until the download starts.
+    entries_after_cursor: Option<Vec<JournalEntry>>,
+    /// The attempts whose files are not committed yet, each with the cursor position before its result.
+    uncommitted_attempts: SortedMap<AttemptId, u64>,
+    committed_attempts: SortedSet<AttemptId>,
 }
 
-impl Overlap {
-    /// Takes the next entry of the local journal.
-    fn add(&mut self, entry: &Entry) {
+impl JournalOverlap {
+    /// Processes the next entry of the local journal.
+    fn add(&mut self, entry: &JournalEntry) {
         match entry {
-            Entry::Downloaded { until: 0, .. } => *self = Self::default(),
-            Entry::Downloaded { from, .. } => (self.cursor, self.after_cursor) = (*from, Some(Vec::new())),
-            Entry::Began { boot: Boot::Replicated, .. } => _ = self.after_cursor.get_or_insert_default(),
-            Entry::Manager { record: Record::Kept(kept), .. } => _ = self.committing.insert(kept.attempt, self.cursor),
-            _ => self.committed.extend(final_attempt(entry).filter(|it| self.committing.remove(it).is_some())),
+            JournalEntry::Downloaded { entries_position: 0, .. } => *self = Self::default(),
+            JournalEntry::Downloaded { results_position, .. } => {
+                (self.cursor, self.entries_after_cursor) = (*results_position, Some(Vec::new()));
+            }
+            JournalEntry::ManagerStarted { boot: BootId::Replicated, .. } => {
+                self.entries_after_cursor.get_or_insert_default();
+            }
+            JournalEntry::Manager { record: ManagerRecord::ResultAccepted(result), .. } => {
+                self.uncommitted_attempts.insert(result.attempt, self.cursor);
+            }
+            _ => self
+                .committed_attempts
+                .extend(final_attempt(entry).filter(|attempt| self.uncommitted_attempts.remove(attempt).is_some())),
         }
-        if let Some(entries) = &mut self.after_cursor {
+        if let Some(entries) = &mut self.entries_after_cursor {
             entries.push(entry.clone());
         }
     }
 
-    /// Returns the position from which the replicated log has every entry that the local journal lacks.
-    fn start(&self) -> u64 {
-        self.committing.values().copied().fold(self.cursor, u64::min)
+    /// Returns the position from which the replicated log must be read to get every entry that the local journal is
+    /// missing.
+    fn start_position(&self) -> u64 {
+        self.uncommitted_attempts.values().copied().fold(self.cursor, u64::min)
     }
 
-    /// Returns the entries of the next replicated record that the local journal lacks.
-    fn missing(&mut self, mut entries: Vec<Entry>, is_after_cursor: bool) -> Vec<Entry> {
+    /// Filters the entries of the next replicated record down to those that the local journal is missing.
+    fn filter_missing(&mut self, mut entries: Vec<JournalEntry>, is_after_cursor: bool) -> Vec<JournalEntry> {
         // The local journal is ahead by at most one record.
-        let known = self.after_cursor.take_if(|_| is_after_cursor).unwrap_or_default();
+        let local_entries = self.entries_after_cursor.take_if(|_| is_after_cursor).unwrap_or_default();
         entries.retain(|entry| match final_attempt(entry) {
-            Some(attempt) if self.committing.contains_key(&attempt) => true,
-            Some(attempt) if self.committed.contains(&attempt) => false,
+            Some(attempt) if self.uncommitted_attempts.contains_key(&attempt) => true,
+            Some(attempt) if self.committed_attempts.contains(&attempt) => false,
             // Only the local machine knows which results were delivered.
-            _ => is_after_cursor && !matches!(entry, Entry::Told { .. }) && !known.contains(entry),
+            _ => {
+                is_after_cursor && !matches!(entry, JournalEntry::TaskReported { .. }) && !local_entries.contains(entry)
+            }
         });
         entries
     }
 }
 
-/// Returns the attempt that has ended a task, if the entry records such an end.
-fn final_attempt(entry: &Entry) -> Option<AttemptId> {
-    if let Entry::Manager { record: Record::Ended { end: TaskEnd { attempt, .. }, .. }, .. } = entry {
+/// Returns the last attempt of the task that `entry` finishes, if any.
+fn final_attempt(entry: &JournalEntry) -> Option<AttemptId> {
+    if let JournalEntry::Manager {
+        record: ManagerRecord::TaskFinished { outcome: TaskOutcome { attempt, .. }, .. },
+        ..
+    } = entry
+    {
         *attempt
     } else {
         None
@@ -161,7 +180,7 @@ fn final_attempt(entry: &Entry) -> Option<AttemptId> {
 
 #[cfg(test)]
 mod tests {
-    use titan_manager::{HostId, Kept, Lifecycle};
+    use titan_manager::{AcceptedResult, HostId, TaskLifecycle};
     use titan_proto::id::{Epoch, JobId, TaskId};
     use titan_proto::message::ResultSummary;
 
@@ -169,54 +188,63 @@ mod tests {
 
     const TASK: TaskId = TaskId { job: JobId(0), index: 0 };
     const ATTEMPT: AttemptId = AttemptId { epoch: Epoch(1), number: 1 };
+    // Values for the `is_after_cursor` argument of `filter_missing`.
+    const AFTER_CURSOR: bool = true;
+    const BEFORE_CURSOR: bool = false;
 
-    fn cursor(position: u64) -> Entry {
-        Entry::Downloaded { from: position, until: position }
+    fn cursor_entry(position: u64) -> JournalEntry {
+        JournalEntry::Downloaded { results_position: position, entries_position: position }
     }
 
-    fn kept() -> Entry {
+    fn result_accepted() -> JournalEntry {
         let summary = ResultSummary { bytes: 0, crc: 0, compute_us: 0 };
-        let kept = Kept { task: TASK, attempt: ATTEMPT, host: HostId(0), process: None, summary };
-        Entry::Manager { record: Record::Kept(kept), at_ms: 0 }
+        let result = AcceptedResult { task: TASK, attempt: ATTEMPT, host: HostId(0), process: None, summary };
+        JournalEntry::Manager { record: ManagerRecord::ResultAccepted(result), at_ms: 0 }
     }
 
-    fn ended(at_ms: u64) -> Entry {
-        let end = TaskEnd {
+    fn task_finished(at_ms: u64) -> JournalEntry {
+        let outcome = TaskOutcome {
             task: TASK,
-            state: Lifecycle::Completed,
+            state: TaskLifecycle::Completed,
             attempt: Some(ATTEMPT),
-            attempts: 1,
+            attempt_count: 1,
             has_result: true,
             host: None,
             reason: None,
             process: None,
         };
-        Entry::Manager { record: Record::Ended { end, summary: None }, at_ms }
+        JournalEntry::Manager { record: ManagerRecord::TaskFinished { outcome, summary: None }, at_ms }
     }
 
-    fn overlap(local: &[Entry]) -> Overlap {
-        let mut overlap = Overlap::default();
-        local.iter().for_each(|entry| overlap.add(entry));
+    fn overlap_with(local_journal: &[JournalEntry]) -> JournalOverlap {
+        let mut overlap = JournalOverlap::default();
+        local_journal.iter().for_each(|entry| overlap.add(entry));
         overlap
     }
 
     #[test]
-    fn a_record_that_was_logged_in_part_is_completed() {
-        let mut overlap = overlap(&[cursor(1), ended(0)]);
-        assert_eq!(overlap.missing(vec![ended(0), Entry::CancelRequested], true), [Entry::CancelRequested]);
+    fn partially_logged_record_is_completed() {
+        let mut overlap = overlap_with(&[cursor_entry(1), task_finished(0)]);
+        assert_eq!(
+            overlap.filter_missing(vec![task_finished(0), JournalEntry::CancelRequested], AFTER_CURSOR),
+            [JournalEntry::CancelRequested]
+        );
     }
 
     #[test]
-    fn the_end_of_a_task_is_fetched_while_its_files_are_being_committed() {
-        let mut overlap = overlap(&[cursor(1), kept(), cursor(5)]);
-        assert_eq!(overlap.start(), 1);
-        assert_eq!(overlap.missing(vec![kept(), ended(0)], false), [ended(0)]);
+    fn task_finish_is_fetched_while_files_are_uncommitted() {
+        let mut overlap = overlap_with(&[cursor_entry(1), result_accepted(), cursor_entry(5)]);
+        assert_eq!(overlap.start_position(), 1);
+        assert_eq!(
+            overlap.filter_missing(vec![result_accepted(), task_finished(0)], BEFORE_CURSOR),
+            [task_finished(0)]
+        );
     }
 
     #[test]
-    fn the_end_of_a_task_is_not_repeated_after_its_files_were_committed() {
-        let mut overlap = overlap(&[cursor(1), kept(), ended(0), cursor(5)]);
-        assert_eq!(overlap.start(), 5);
-        assert_eq!(overlap.missing(vec![ended(7)], true), []);
+    fn task_finish_is_not_repeated_after_files_are_committed() {
+        let mut overlap = overlap_with(&[cursor_entry(1), result_accepted(), task_finished(0), cursor_entry(5)]);
+        assert_eq!(overlap.start_position(), 5);
+        assert_eq!(overlap.filter_missing(vec![task_finished(7)], AFTER_CURSOR), []);
     }
 }

@@ -1,4 +1,7 @@
-//! A client's wait for the manager: reports silence, gives up in time, and knows whether the request may have arrived.
+//! Timeouts for requests to the manager.
+//!
+//! A [`ResponseWaiter`] notifies the user if the manager is slow to respond, and eventually times out. It also tracks
+//! whether the request was sent, so that an error can state whether the request may still take effect.
 
 use std::io;
 use std::pin::Pin;
@@ -8,174 +11,181 @@ use std::time::Duration;
 
 use titan_config::Error;
 use titan_config::cluster::SshOptions;
-use titan_launch::prompt::Deadline;
+use titan_launch::prompt::LaunchDeadline;
 use titan_platform::sync::lock;
-use titan_store::owner::Owner;
+use titan_store::owner::BatchOwner;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 
-use super::Client;
+use super::BatchClient;
 
-/// Silence after which the user is notified, and after which the client gives up.
+/// Time without progress after which the user is notified.
 const NOTICE_DELAY: Duration = Duration::from_millis(1_500);
+/// Time without progress after which the request fails.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The user on whose behalf a client waits.
+/// Lets a client show notices to the user, and lets the user interrupt the client.
 #[derive(Clone)]
-pub struct User {
+pub struct UserHooks {
     pub notify: Arc<dyn Fn(&str) + Send + Sync>,
-    /// When this becomes true, requests fail with an error that states their outcome.
+    /// When this becomes `true`, pending requests fail with an error that states whether they may still take effect.
     pub is_interrupted: watch::Receiver<bool>,
 }
 
-pub(super) struct Wait<'c> {
-    client: &'c Client,
-    /// Number of times that the request was sent. Each notification restarts the timeouts.
-    sends: watch::Sender<u32>,
-    /// Why the manager cannot respond, if that is known.
-    cause: Mutex<Option<String>>,
+pub(super) struct ResponseWaiter<'c> {
+    client: &'c BatchClient,
+    /// Number of times that the request has been sent. Each change notification on this channel restarts the timeouts.
+    send_count: watch::Sender<u32>,
+    /// The reason why the manager cannot respond, if known.
+    stall_reason: Mutex<Option<String>>,
 }
 
-impl<'c> Wait<'c> {
-    pub(super) fn new(client: &'c Client) -> Self {
-        Self { client, sends: watch::Sender::new(0), cause: Mutex::default() }
+impl<'c> ResponseWaiter<'c> {
+    pub(super) fn new(client: &'c BatchClient) -> Self {
+        Self { client, send_count: watch::Sender::new(0), stall_reason: Mutex::default() }
     }
 
-    /// Runs an exchange with the manager, and drops it after a timeout or an interruption.
+    /// Runs an exchange with the manager, and cancels it on a timeout or an interruption.
     pub(super) async fn run<T>(&self, exchange: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
         let result = tokio::select! {
             biased;
-            () = self.interrupted() => Err(Error::local("interrupted")),
+            () = self.wait_for_interrupt() => Err(Error::local("interrupted")),
             result = exchange => result,
-            error = self.timed_out() => Err(error),
+            error = self.wait_for_timeout() => Err(error),
         };
-        result.map_err(|error| self.with_outcome(error))
+        result.map_err(|error| self.add_request_outcome(error))
     }
 
-    /// Restarts the timeouts, unless the request is being repeated, which could go on forever.
+    /// Restarts the timeouts, unless the request has been resent. Otherwise, endless resends would never time out.
     pub(super) fn record_progress(&self) {
-        self.sends.send_if_modified(|sends| *sends <= 1);
+        self.send_count.send_if_modified(|count| *count <= 1);
     }
 
-    /// Must be called before the request can reach the manager.
+    /// Records that the request is being sent. Must be called before the request can reach the manager.
     pub(super) fn record_send(&self) {
-        *lock(&self.cause) = None;
-        self.sends.send_if_modified(|sends| {
-            *sends += 1;
-            *sends == 1
+        *lock(&self.stall_reason) = None;
+        self.send_count.send_if_modified(|count| {
+            *count += 1;
+            *count == 1
         });
     }
 
-    pub(super) fn record_cause(&self, cause: String) {
-        *lock(&self.cause) = Some(cause);
+    pub(super) fn set_stall_reason(&self, reason: String) {
+        *lock(&self.stall_reason) = Some(reason);
     }
 
     pub(super) fn was_sent(&self) -> bool {
-        *self.sends.borrow() > 0
+        *self.send_count.borrow() > 0
     }
 
-    /// Makes the traffic on a stream count as progress, so that a slow upload does not time out.
-    pub(super) fn monitor<S>(&self, stream: S) -> Monitored<'_, S> {
-        Monitored { stream, wait: self }
+    /// Wraps `stream` so that its traffic counts as progress, which keeps a slow upload from timing out.
+    pub(super) fn monitor<S>(&self, stream: S) -> MonitoredStream<'_, S> {
+        MonitoredStream { stream, waiter: self }
     }
 
-    async fn interrupted(&self) {
-        if let Some(mut user) = self.client.user.clone()
-            && user.is_interrupted.wait_for(|is_interrupted| *is_interrupted).await.is_ok()
+    async fn wait_for_interrupt(&self) {
+        if let Some(mut user_hooks) = self.client.user_hooks.clone()
+            && user_hooks.is_interrupted.wait_for(|is_interrupted| *is_interrupted).await.is_ok()
         {
             return;
         }
         std::future::pending::<()>().await;
     }
 
-    async fn timed_out(&self) -> Error {
-        let mut progress = self.sends.subscribe();
+    async fn wait_for_timeout(&self) -> Error {
+        let mut progress = self.send_count.subscribe();
         let batch = &self.client.batch;
-        while Deadline::after(NOTICE_DELAY).run(progress.changed()).await.is_ok() {}
+        while LaunchDeadline::after(NOTICE_DELAY).run(progress.changed()).await.is_ok() {}
         let owner = self.client.owner();
-        let limit = response_timeout(&owner);
-        if let Some(user) = &self.client.user {
+        let timeout = response_timeout(&owner);
+        if let Some(user_hooks) = &self.client.user_hooks {
             let id = &batch.id;
-            let name = name_of(&owner);
-            (user.notify)(&format!("batch {id}: no response from {name} yet; waiting up to {} s", limit.as_secs()));
+            let owner_name = describe_owner(&owner);
+            (user_hooks.notify)(&format!(
+                "batch {id}: no response from {owner_name} yet; waiting up to {} s",
+                timeout.as_secs()
+            ));
         }
-        let mut remaining = limit - NOTICE_DELAY;
-        while Deadline::after(remaining).run(progress.changed()).await.is_ok() {
-            remaining = limit;
+        let mut remaining = timeout - NOTICE_DELAY;
+        while LaunchDeadline::after(remaining).run(progress.changed()).await.is_ok() {
+            remaining = timeout;
         }
         let owner = self.client.owner();
-        let cause = lock(&self.cause).take().map(|cause| format!(": {cause}")).unwrap_or_default();
+        let reason = lock(&self.stall_reason).take().map(|reason| format!(": {reason}")).unwrap_or_default();
         let hint = match owner.process() {
             Some(_) => "if that process is suspended, continue it with 'fg' or 'kill -CONT'; then try again".to_owned(),
             None => format!("check the hosts with: {}", batch.command("status")),
         };
-        Error::local(format!("no response from {} for {} s{cause}", name_of(&owner), limit.as_secs())).with_hint(hint)
+        Error::local(format!("no response from {} for {} s{reason}", describe_owner(&owner), timeout.as_secs()))
+            .with_hint(hint)
     }
 
-    fn with_outcome(&self, error: Error) -> Error {
+    fn add_request_outcome(&self, error: Error) -> Error {
         if !self.was_sent() {
             return Error { problem: format!("{}; the request was withdrawn", error.problem), ..error };
         }
-        let problem = format!("{}; the request was already sent, and may or may not take effect", error.problem);
+        let message = format!("{}; the request was already sent, and may or may not take effect", error.problem);
         let hint = format!("before you repeat the command, check: {}", self.client.batch.command("logs"));
-        Error { problem, ..error }.with_hint(hint)
+        Error { problem: message, ..error }.with_hint(hint)
     }
 }
 
-impl Client {
-    /// Runs a query, which changes nothing and has its own timeout, and notifies the user if the hosts are slow to respond.
-    pub(super) async fn reporting_silence<T>(&self, query: impl Future<Output = T>) -> T {
+impl BatchClient {
+    /// Runs a read-only query, and notifies the user if the hosts are slow to respond. The query must have its own
+    /// timeout.
+    pub(super) async fn with_slow_response_notice<T>(&self, query: impl Future<Output = T>) -> T {
         let mut query = std::pin::pin!(query);
-        if let Some(user) = &self.user {
-            match Deadline::after(NOTICE_DELAY).run(&mut query).await {
+        if let Some(user_hooks) = &self.user_hooks {
+            match LaunchDeadline::after(NOTICE_DELAY).run(&mut query).await {
                 Ok(response) => return response,
-                Err(_) => (user.notify)(&format!("batch {}: no response from its hosts yet", self.batch.id)),
+                Err(_) => (user_hooks.notify)(&format!("batch {}: no response from its hosts yet", self.batch.id)),
             }
         }
         query.await
     }
 }
 
-/// A user who has raised `start_timeout` has hosts whose logins take that much longer.
-fn response_timeout(owner: &Owner) -> Duration {
-    let Owner::Hosts(detached) = owner else { return RESPONSE_TIMEOUT };
-    RESPONSE_TIMEOUT + detached.ssh.start_timeout.saturating_sub(SshOptions::default().start_timeout)
+/// Returns the response timeout. If the user has raised `start_timeout` because logins are slow, the response timeout
+/// is extended by the same amount.
+fn response_timeout(owner: &BatchOwner) -> Duration {
+    let BatchOwner::Hosts(detach_record) = owner else { return RESPONSE_TIMEOUT };
+    RESPONSE_TIMEOUT + detach_record.ssh.start_timeout.saturating_sub(SshOptions::default().start_timeout)
 }
 
-fn name_of(owner: &Owner) -> String {
+fn describe_owner(owner: &BatchOwner) -> String {
     owner.process().map_or_else(|| "its manager".to_owned(), ToString::to_string)
 }
 
-/// See [`Wait::monitor`].
-pub(super) struct Monitored<'w, S> {
+/// A stream that reports its traffic as progress. Created by [`ResponseWaiter::monitor`].
+pub(super) struct MonitoredStream<'w, S> {
     stream: S,
-    wait: &'w Wait<'w>,
+    waiter: &'w ResponseWaiter<'w>,
 }
 
-impl<S> Monitored<'_, S> {
-    fn record<T>(&self, polled: Poll<T>) -> Poll<T> {
-        if polled.is_ready() {
-            self.wait.record_progress();
+impl<S> MonitoredStream<'_, S> {
+    fn record_if_ready<T>(&self, poll: Poll<T>) -> Poll<T> {
+        if poll.is_ready() {
+            self.waiter.record_progress();
         }
-        polled
+        poll
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Monitored<'_, S> {
+impl<S: AsyncRead + Unpin> AsyncRead for MonitoredStream<'_, S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let polled = Pin::new(&mut self.stream).poll_read(context, buffer);
-        self.record(polled)
+        let poll = Pin::new(&mut self.stream).poll_read(context, buffer);
+        self.record_if_ready(poll)
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Monitored<'_, S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for MonitoredStream<'_, S> {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let polled = Pin::new(&mut self.stream).poll_write(context, bytes);
-        self.record(polled)
+        let poll = Pin::new(&mut self.stream).poll_write(context, bytes);
+        self.record_if_ready(poll)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -191,59 +201,66 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Monitored<'_, S> {
 mod tests {
     use std::future::pending;
 
-    use titan_store::Store;
-    use titan_store::specification::Specification;
+    use titan_store::BatchStore;
+    use titan_store::specification::BatchSpecification;
     use tokio::io::AsyncWriteExt;
     use tokio::time::{Instant, sleep};
 
     use super::*;
 
-    /// Runs an exchange that never gets its response. Returns the error, and the seconds until it occurred.
-    async fn failure(user: Option<User>, exchange: impl AsyncFnOnce(&Wait<'_>)) -> (String, u64) {
-        let batches = tempfile::tempdir().unwrap();
-        let batch = Store::at(batches.path()).create(&Specification::default(), Default::default()).unwrap();
-        let client = Client { user, ..Client::new(&batch.stored()) };
+    /// Runs an exchange that never receives a response. Returns the error message and the elapsed seconds.
+    async fn run_until_timeout(
+        user_hooks: Option<UserHooks>,
+        exchange: impl AsyncFnOnce(&ResponseWaiter<'_>),
+    ) -> (String, u64) {
+        let store_dir = tempfile::tempdir().unwrap();
+        let batch =
+            BatchStore::new(store_dir.path()).create(&BatchSpecification::default(), Default::default()).unwrap();
+        let client = BatchClient { user_hooks, ..BatchClient::new(&batch.to_stored()) };
         let started = Instant::now();
-        let wait = Wait::new(&client);
-        let result = wait.run::<()>(async {
-            exchange(&wait).await;
+        let waiter = ResponseWaiter::new(&client);
+        let result = waiter.run::<()>(async {
+            exchange(&waiter).await;
             pending().await
         });
         (result.await.unwrap_err().problem, started.elapsed().as_secs())
     }
 
     #[tokio::test(start_paused = true)]
-    async fn silence_is_reported_within_two_seconds_and_an_unsent_request_is_withdrawn() {
-        static NOTICES: Mutex<Vec<Instant>> = Mutex::new(Vec::new());
-        let user =
-            User { notify: Arc::new(|_| lock(&NOTICES).push(Instant::now())), is_interrupted: watch::channel(false).1 };
+    async fn unsent_request_notifies_user_then_is_withdrawn() {
+        static NOTICE_TIMES: Mutex<Vec<Instant>> = Mutex::new(Vec::new());
+        let user_hooks = UserHooks {
+            notify: Arc::new(|_| lock(&NOTICE_TIMES).push(Instant::now())),
+            is_interrupted: watch::channel(false).1,
+        };
         let deadline = Instant::now() + Duration::from_secs(2);
-        let (problem, seconds) = failure(Some(user), async |wait| wait.record_cause("no quorum".to_owned())).await;
-        assert!(problem.ends_with("for 20 s: no quorum; the request was withdrawn"), "{problem}");
-        assert_eq!(seconds, 20);
-        assert!(matches!(lock(&NOTICES)[..], [at] if at < deadline));
+        let (message, elapsed_seconds) =
+            run_until_timeout(Some(user_hooks), async |waiter| waiter.set_stall_reason("no quorum".to_owned())).await;
+        assert!(message.ends_with("for 20 s: no quorum; the request was withdrawn"), "{message}");
+        assert_eq!(elapsed_seconds, 20);
+        assert!(matches!(lock(&NOTICE_TIMES)[..], [notified_at] if notified_at < deadline));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_request_that_is_repeated_forever_times_out_with_an_unknown_outcome() {
-        let repeat = async |wait: &Wait<'_>| loop {
-            wait.record_send();
-            wait.record_progress();
+    async fn endlessly_resent_request_times_out_with_unknown_outcome() {
+        let resend_forever = async |waiter: &ResponseWaiter<'_>| loop {
+            waiter.record_send();
+            waiter.record_progress();
             sleep(Duration::from_secs(1)).await;
         };
-        let (problem, seconds) = failure(None, repeat).await;
-        assert!(problem.ends_with("may or may not take effect"), "{problem}");
-        assert_eq!(seconds, 20);
+        let (message, elapsed_seconds) = run_until_timeout(None, resend_forever).await;
+        assert!(message.ends_with("may or may not take effect"), "{message}");
+        assert_eq!(elapsed_seconds, 20);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_slow_upload_times_out_only_when_it_stalls() {
-        let upload = async |wait: &Wait<'_>| {
+    async fn slow_upload_times_out_only_after_stalling() {
+        let upload = async |waiter: &ResponseWaiter<'_>| {
             for _ in 0..10 {
                 sleep(Duration::from_secs(10)).await;
-                wait.monitor(tokio::io::sink()).write_all(b"x").await.unwrap();
+                waiter.monitor(tokio::io::sink()).write_all(b"x").await.unwrap();
             }
         };
-        assert_eq!(failure(None, upload).await.1, 120);
+        assert_eq!(run_until_timeout(None, upload).await.1, 120);
     }
 }

@@ -1,7 +1,8 @@
-//! Copies the checkpoints of tasks from the leader to the other replicas, so that the next leader has them.
+//! Copies task checkpoints from the leader to the other replicas, so that the next leader has them.
 //!
-//! They are not in the replicated log, which would keep every version. A replica may lag behind by the duration of a transfer. An
-//! empty file replaces the checkpoint of a task that has completed.
+//! Checkpoints are not stored in the replicated log, because the log would retain every version. As a result, a replica
+//! may lag behind by the duration of one transfer. When a task completes, its checkpoint is replaced with an empty
+//! file, which acts as a tombstone.
 
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
@@ -10,69 +11,76 @@ use std::{fs, io};
 
 use futures_util::future::join_all;
 use titan_collections::{SortedMap, SortedSet};
-use titan_config::paths::folder_of;
+use titan_config::paths::parent_dir;
 use titan_proto::id::TaskId;
-use titan_store::{checkpoints, make_file, make_folders};
+use titan_store::{checkpoints, create_private_dir_all, create_private_file};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::Daemon;
 use crate::connection;
 use crate::membership::NodeId;
-use crate::transfer::Source;
+use crate::transfer::UploadEntry;
 
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-pub(super) struct Replicator<'a> {
+pub(super) struct CheckpointReplicator<'a> {
     daemon: &'a Daemon,
-    /// The tasks whose checkpoint each of the other replicas lacks.
-    pending: SortedMap<NodeId, watch::Sender<SortedSet<TaskId>>>,
+    /// For each of the other replicas, the tasks whose latest checkpoint has not been copied to it yet.
+    pending_by_replica: SortedMap<NodeId, watch::Sender<SortedSet<TaskId>>>,
 }
 
-impl<'a> Replicator<'a> {
+impl<'a> CheckpointReplicator<'a> {
     pub(super) fn new(daemon: &'a Daemon) -> io::Result<Self> {
         let membership = daemon.membership()?;
-        let others = membership.replicas.iter().filter(|id| **id != membership.id);
-        Ok(Self { daemon, pending: others.map(|id| (*id, watch::Sender::default())).collect() })
+        let peers = membership.replicas.iter().filter(|id| **id != membership.id);
+        Ok(Self { daemon, pending_by_replica: peers.map(|id| (*id, watch::Sender::default())).collect() })
     }
 
-    /// Publishes the checkpoint that a task has in the manager's directory.
-    pub(super) fn save(&self, work: &Path, task: TaskId) {
-        self.replace(task, |new| fs::hard_link(checkpoints::path(work, task), new));
+    /// Stores the checkpoint of `task` from the manager's `work_dir`, and queues it for replication.
+    pub(super) fn save(&self, work_dir: &Path, task: TaskId) {
+        self.replace(task, |temp_path| fs::hard_link(checkpoints::checkpoint_path(work_dir, task), temp_path));
     }
 
     pub(super) fn remove(&self, task: TaskId) {
-        if checkpoints::path(&self.daemon.directory.base(), task).exists() {
-            self.replace(task, |new| make_file(new).map(drop));
+        if checkpoints::checkpoint_path(&self.daemon.directory.base_dir(), task).exists() {
+            self.replace(task, |temp_path| create_private_file(temp_path).map(drop));
         }
     }
 
     fn replace(&self, task: TaskId, create: impl FnOnce(&Path) -> io::Result<()>) {
-        let base = self.daemon.directory.base();
-        let path = checkpoints::path(&base, task);
-        let new = base.join("checkpoint.new");
-        let _ = fs::remove_file(&new);
-        match make_folders(folder_of(&path)).and_then(|()| create(&new)).and_then(|()| fs::rename(&new, &path)) {
-            Ok(()) => self.pending.values().for_each(|pending| pending.send_modify(|tasks| tasks.extend([task]))),
+        let base_dir = self.daemon.directory.base_dir();
+        let path = checkpoints::checkpoint_path(&base_dir, task);
+        let temp_path = base_dir.join("checkpoint.new");
+        let _ = fs::remove_file(&temp_path);
+        match create_private_dir_all(parent_dir(&path))
+            .and_then(|()| create(&temp_path))
+            .and_then(|()| fs::rename(&temp_path, &path))
+        {
+            Ok(()) => {
+                self.pending_by_replica.values().for_each(|pending| pending.send_modify(|tasks| tasks.extend([task])));
+            }
             Err(error) => tracing::warn!(%task, %error, "cannot store a checkpoint"),
         }
     }
 
-    /// Copies checkpoints as they change. `scratch` is a directory for temporary links.
-    pub(super) async fn run(&self, scratch: &Path) -> Infallible {
+    /// Copies checkpoints to the other replicas as they change. `scratch_dir` holds temporary hard links.
+    pub(super) async fn run(&self, scratch_dir: &Path) -> Infallible {
         join_all(
-            self.pending.iter().map(|(id, pending)| self.copy_to(*id, pending, scratch.join(format!("replica-{id}")))),
+            self.pending_by_replica
+                .iter()
+                .map(|(id, pending)| self.replicate_to(*id, pending, scratch_dir.join(format!("replica-{id}")))),
         )
         .await;
         std::future::pending().await
     }
 
-    async fn copy_to(&self, id: NodeId, pending: &watch::Sender<SortedSet<TaskId>>, links: PathBuf) {
+    async fn replicate_to(&self, id: NodeId, pending: &watch::Sender<SortedSet<TaskId>>, link_dir: PathBuf) {
         while pending.subscribe().wait_for(|tasks| !tasks.is_empty()).await.is_ok() {
             let tasks = pending.send_replace(SortedSet::new());
-            let copied = self.upload(id, &tasks, &links).await;
-            let _ = fs::remove_dir_all(&links);
-            if let Err(error) = copied {
+            let result = self.upload(id, &tasks, &link_dir).await;
+            let _ = fs::remove_dir_all(&link_dir);
+            if let Err(error) = result {
                 tracing::debug!(%error, "cannot copy checkpoints to a replica");
                 pending.send_modify(|pending| pending.extend(tasks));
                 sleep(RETRY_DELAY).await;
@@ -80,20 +88,21 @@ impl<'a> Replicator<'a> {
         }
     }
 
-    async fn upload(&self, id: NodeId, tasks: &SortedSet<TaskId>, links: &Path) -> io::Result<()> {
-        // The links keep these versions while newer ones arrive.
-        make_folders(&links.join(checkpoints::DIRECTORY))?;
-        let base = self.daemon.directory.base();
-        tasks
-            .iter()
-            .try_for_each(|task| fs::hard_link(checkpoints::path(&base, *task), checkpoints::path(links, *task)))?;
-        let sources = Source::below(links, Path::new(""))?;
-        connection::upload(&mut self.daemon.platform.connect(id).await?, &sources).await
+    async fn upload(&self, id: NodeId, tasks: &SortedSet<TaskId>, link_dir: &Path) -> io::Result<()> {
+        // Upload from hard links, which keep their content even if newer checkpoints replace the originals.
+        create_private_dir_all(&link_dir.join(checkpoints::CHECKPOINTS_DIR))?;
+        let base_dir = self.daemon.directory.base_dir();
+        tasks.iter().try_for_each(|task| {
+            fs::hard_link(checkpoints::checkpoint_path(&base_dir, *task), checkpoints::checkpoint_path(link_dir, *task))
+        })?;
+        let entries = UploadEntry::list_tree(link_dir, Path::new(""))?;
+        connection::upload(&mut self.daemon.network.connect(id).await?, &entries).await
     }
 }
 
 /// Lists the checkpoints of the tasks that have not completed.
-pub(super) fn list(base: &Path) -> Vec<Source> {
-    let sources = Source::below(&base.join(checkpoints::DIRECTORY), Path::new("")).unwrap_or_default();
-    sources.into_iter().filter(|source| source.bytes() > 0).collect()
+pub(super) fn list_checkpoints(base_dir: &Path) -> Vec<UploadEntry> {
+    let entries =
+        UploadEntry::list_tree(&base_dir.join(checkpoints::CHECKPOINTS_DIR), Path::new("")).unwrap_or_default();
+    entries.into_iter().filter(|entry| entry.size_bytes() > 0).collect()
 }

@@ -1,32 +1,33 @@
-//! A daemon's files. They are in the user's state directory, so they survive a reboot.
+//! The layout of a daemon's directory. It is located in the user's state directory, so it survives a reboot.
 //!
 //! | Name | Content |
 //! |---|---|
-//! | `membership`, `started` | see [`Membership`]; the mark of a committed handover |
-//! | `base/` | the batch as it was handed over: specification, journal, partial results and input files |
-//! | `raft.*` | the replicated log: everything that has happened since |
-//! | `work/` | the leader's scratch files, which it can restore from the two above |
-//! | `daemon.log*` | diagnostics |
+//! | `membership` | the daemon's [`Membership`] |
+//! | `started` | an empty marker file, created once the handover is committed |
+//! | `base/` | the batch as of the handover: specification, journal, partial results and input files |
+//! | `raft.*` | the replicated log, which records everything since the handover |
+//! | `work/` | the leader's scratch files, which can be restored from `base/` and the replicated log |
+//! | `daemon.log*` | the diagnostic log |
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
 use titan_collections::SortedSet;
-use titan_config::paths::folder_of;
+use titan_config::paths::parent_dir;
 use titan_proto::codec;
-use titan_store::{disk, make_file, make_folders};
+use titan_store::{create_private_dir_all, create_private_file, disk};
 
 use crate::membership::Membership;
-use crate::protocol::NO_BATCH;
+use crate::protocol::NO_BATCH_MESSAGE;
 
-const MEMBERSHIP: &str = "membership";
-const STARTED: &str = "started";
+const MEMBERSHIP_FILE: &str = "membership";
+const STARTED_FILE: &str = "started";
 
 #[derive(Debug, Clone)]
-pub(super) struct Directory(PathBuf);
+pub(super) struct DaemonDir(PathBuf);
 
-impl Directory {
+impl DaemonDir {
     pub(super) fn new(path: &Path) -> Self {
         Self(path.to_owned())
     }
@@ -35,126 +36,137 @@ impl Directory {
         &self.0
     }
 
-    pub(super) fn base(&self) -> PathBuf {
+    pub(super) fn base_dir(&self) -> PathBuf {
         self.0.join("base")
     }
 
-    /// Returns where an upload is kept until all replicas have it.
-    pub(super) fn incoming(&self) -> PathBuf {
+    /// Returns the directory that holds an upload until all replicas have received it.
+    pub(super) fn incoming_dir(&self) -> PathBuf {
         self.0.join("incoming")
     }
 
-    pub(super) fn work(&self) -> PathBuf {
+    pub(super) fn work_dir(&self) -> PathBuf {
         self.0.join("work")
     }
 
-    pub(super) fn membership(&self) -> io::Result<Option<Membership>> {
-        match fs::read(self.0.join(MEMBERSHIP)) {
-            Ok(bytes) => codec::decode_long(&bytes).map(Some).map_err(io::Error::other),
+    pub(super) fn read_membership(&self) -> io::Result<Option<Membership>> {
+        match fs::read(self.0.join(MEMBERSHIP_FILE)) {
+            Ok(bytes) => codec::decode_large(&bytes).map(Some).map_err(io::Error::other),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
         }
     }
 
     pub(super) fn stage(&self, membership: &Membership) -> io::Result<()> {
-        make_folders(&self.0)?;
-        disk::replace(&self.0.join(MEMBERSHIP), &codec::encode_long(membership).map_err(io::Error::other)?)?;
+        create_private_dir_all(&self.0)?;
+        disk::replace(&self.0.join(MEMBERSHIP_FILE), &codec::encode_large(membership).map_err(io::Error::other)?)?;
         disk::sync(&self.0)?;
-        disk::sync(folder_of(&self.0))
+        disk::sync(parent_dir(&self.0))
     }
 
     pub(super) fn is_staged(&self) -> bool {
-        self.0.join(MEMBERSHIP).exists()
+        self.0.join(MEMBERSHIP_FILE).exists()
     }
 
     pub(super) fn mark_started(&self) -> io::Result<()> {
-        // Truncating updates the modification time.
-        make_file(&self.0.join(STARTED)).map(drop)
+        // If the file exists, truncating it updates its modification time.
+        create_private_file(&self.0.join(STARTED_FILE)).map(drop)
     }
 
     pub(super) fn is_started(&self) -> bool {
-        self.0.join(STARTED).exists()
+        self.0.join(STARTED_FILE).exists()
     }
 
     pub(super) fn remove(&self) {
-        // First, so that an interrupted removal does not leave a replica that has forgotten its votes.
-        let _ = fs::remove_file(self.0.join(MEMBERSHIP));
+        // Remove the membership first. Otherwise, an interrupted removal could leave a replica that restarts without
+        // its Raft votes.
+        let _ = fs::remove_file(self.0.join(MEMBERSHIP_FILE));
         let _ = fs::remove_dir_all(&self.0);
     }
 }
 
-/// `available` has the IDs of all batches on this host.
+/// An error from looking up a batch by ID prefix. `available` lists the IDs of all batches on this host.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum LookupError {
-    #[error("ambiguous batch ID{}", list(available))]
+pub(super) enum BatchLookupError {
+    #[error("ambiguous batch ID{}", format_available(available))]
     Ambiguous { available: Vec<String> },
-    #[error("{NO_BATCH} {prefix}{}", list(available))]
+    #[error("{NO_BATCH_MESSAGE} {prefix}{}", format_available(available))]
     NotFound { prefix: String, available: Vec<String> },
 }
 
-fn list(available: &[String]) -> String {
+fn format_available(available: &[String]) -> String {
     if available.is_empty() { String::new() } else { format!("; available batches: {}", available.join(", ")) }
 }
 
-/// The directory that holds the directories of all of this user's daemons.
-pub(super) struct Root(PathBuf);
+/// The parent directory of all of the current user's daemon directories.
+pub(super) struct DaemonRootDir(PathBuf);
 
-impl Root {
-    pub(super) fn find() -> io::Result<Self> {
+impl DaemonRootDir {
+    pub(super) fn find_or_create() -> io::Result<Self> {
         if let Some(root) = titan_platform::directories::state()
             .map(|state| state.join("titan/daemons"))
-            .filter(|root| make_folders(root).is_ok())
+            .filter(|root| create_private_dir_all(root).is_ok())
         {
             return Ok(Self(root));
         }
-        // Anyone can create this name, and the directory holds private keys.
-        let shared = PathBuf::from(format!("/var/tmp/titan-daemons-{}", rustix::process::geteuid().as_raw()));
-        titan_agent::own_folder::make(&shared).map(|()| Self(shared))
+        // Verify that the directory is private: any user can create this path, and it will hold private keys.
+        let fallback = PathBuf::from(format!("/var/tmp/titan-daemons-{}", rustix::process::geteuid().as_raw()));
+        titan_agent::private_dir::ensure(&fallback).map(|()| Self(fallback))
     }
 
-    pub(super) fn at(path: &Path) -> Self {
+    pub(super) fn new(path: &Path) -> Self {
         Self(path.to_owned())
     }
 
-    pub(super) fn directory(&self, name: &str) -> Directory {
-        Directory(self.0.join(name))
+    pub(super) fn daemon_dir(&self, name: &str) -> DaemonDir {
+        DaemonDir(self.0.join(name))
     }
 
-    fn names(&self) -> impl Iterator<Item = String> {
+    fn daemon_names(&self) -> impl Iterator<Item = String> {
         fs::read_dir(&self.0).into_iter().flatten().flatten().filter_map(|entry| entry.file_name().into_string().ok())
     }
 
-    /// Removes the directories in which nothing has changed for `retention`: their hosts were down when the batch ended.
-    pub(super) fn sweep(&self, retention: Duration, is_running: impl Fn(&str) -> bool) {
-        #[expect(clippy::disallowed_methods, reason = "a file's age has no other clock")]
+    /// Removes the directories of stopped daemons that have not been modified for `retention`. Such directories are
+    /// left behind if a host is down when its batch is removed.
+    pub(super) fn remove_stale(&self, retention: Duration, is_running: impl Fn(&str) -> bool) {
+        #[expect(clippy::disallowed_methods, reason = "file modification times use the wall clock")]
         let now = SystemTime::now();
-        for name in self.names() {
+        for name in self.daemon_names() {
             let files = fs::read_dir(self.0.join(&name)).into_iter().flatten().flatten();
-            let modified = files.filter_map(|file| file.metadata().ok()?.modified().ok()).max();
-            if modified.is_some_and(|at| now.duration_since(at).is_ok_and(|age| age > retention)) && !is_running(&name)
+            let last_modified = files.filter_map(|file| file.metadata().ok()?.modified().ok()).max();
+            if last_modified.is_some_and(|time| now.duration_since(time).is_ok_and(|age| age > retention))
+                && !is_running(&name)
             {
-                self.directory(&name).remove();
+                self.daemon_dir(&name).remove();
             }
         }
     }
 
     /// Returns the name of the daemon whose batch ID starts with `prefix`.
-    pub(super) fn find_batch(&self, prefix: &str, is_running: impl Fn(&str) -> bool) -> Result<String, LookupError> {
-        let started = self.names().filter(|name| self.directory(name).is_started());
-        let all: Vec<(String, String)> =
-            started.filter_map(|name| Some((self.directory(&name).membership().ok()??.batch, name))).collect();
-        let available = Vec::from_iter(all.iter().map(|(id, _)| id.clone()).collect::<SortedSet<_>>());
+    pub(super) fn find_batch(
+        &self,
+        prefix: &str,
+        is_running: impl Fn(&str) -> bool,
+    ) -> Result<String, BatchLookupError> {
+        let started_names = self.daemon_names().filter(|name| self.daemon_dir(name).is_started());
+        let daemons: Vec<(String, String)> = started_names
+            .filter_map(|name| Some((self.daemon_dir(&name).read_membership().ok()??.batch_id, name)))
+            .collect();
+        let available = Vec::from_iter(daemons.iter().map(|(id, _)| id.clone()).collect::<SortedSet<_>>());
         if available.iter().filter(|id| id.starts_with(prefix)).count() > 1 {
-            return Err(LookupError::Ambiguous { available });
+            return Err(BatchLookupError::Ambiguous { available });
         }
-        // Hosts that share a home directory each have a directory in it, but only one of these daemons runs on this host.
-        let matching = all.iter().filter(|(id, _)| id.starts_with(prefix)).max_by_key(|(_, name)| is_running(name));
-        matching
+        // If hosts share a home directory, it contains one daemon directory per host. Prefer the daemon that is running
+        // on this host.
+        let best_match =
+            daemons.iter().filter(|(id, _)| id.starts_with(prefix)).max_by_key(|(_, name)| is_running(name));
+        best_match
             .map(|(_, name)| name.clone())
-            .ok_or_else(|| LookupError::NotFound { prefix: prefix.to_owned(), available })
+            .ok_or_else(|| BatchLookupError::NotFound { prefix: prefix.to_owned(), available })
     }
 
-    /// Removes `.local/state/titan/daemons` as far as it is empty: it may have been created for a daemon.
+    /// Removes the empty trailing components of `.local/state/titan/daemons`, which may have been created only for a
+    /// daemon.
     pub(super) fn remove_if_empty(&self) {
         let home = dirs::home_dir().unwrap_or_default();
         let _ = self
@@ -169,34 +181,34 @@ impl Root {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::daemon::tls::tests::memberships;
+    use crate::daemon::tls::tests::create_memberships;
 
-    /// Returns a root with a started daemon for each pair of a name and a batch ID.
-    fn root_with(daemons: &[(&str, &str)]) -> (tempfile::TempDir, Root) {
-        let temporary = tempfile::tempdir().unwrap();
-        let root = Root(temporary.path().to_owned());
-        for (name, batch) in daemons {
-            let [membership] = memberships(batch);
-            root.directory(name).stage(&membership).unwrap();
-            root.directory(name).mark_started().unwrap();
+    /// Creates a root with one started daemon for each `(name, batch ID)` pair.
+    fn root_with(daemons: &[(&str, &str)]) -> (tempfile::TempDir, DaemonRootDir) {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let root = DaemonRootDir(temp_dir.path().to_owned());
+        for (name, batch_id) in daemons {
+            let [membership] = create_memberships(batch_id);
+            root.daemon_dir(name).stage(&membership).unwrap();
+            root.daemon_dir(name).mark_started().unwrap();
         }
-        (temporary, root)
+        (temp_dir, root)
     }
 
     #[test]
-    fn a_sweep_removes_only_old_directories_whose_daemon_is_not_running() {
-        let (temporary, root) = root_with(&[("old", "a"), ("running", "b"), ("recent", "c")]);
+    fn remove_stale_skips_recent_and_running_daemons() {
+        let (temp_dir, root) = root_with(&[("old", "a"), ("running", "b"), ("recent", "c")]);
         for path in ["old/membership", "old/started", "running/membership", "running/started", "recent/membership"] {
-            let file = fs::File::open(temporary.path().join(path)).unwrap();
+            let file = fs::File::open(temp_dir.path().join(path)).unwrap();
             file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
         }
-        root.sweep(Duration::from_secs(3_600), |name| name == "running");
-        assert_eq!(root.names().collect::<SortedSet<_>>(), ["recent", "running"].map(String::from).into());
+        root.remove_stale(Duration::from_secs(3_600), |name| name == "running");
+        assert_eq!(root.daemon_names().collect::<SortedSet<_>>(), ["recent", "running"].map(String::from).into());
     }
 
     #[test]
-    fn a_batch_is_found_by_a_unique_prefix() {
-        let (_temporary, root) = root_with(&[("first", "k3f9"), ("second", "k7aa")]);
+    fn batch_is_found_by_unique_prefix() {
+        let (_temp_dir, root) = root_with(&[("first", "k3f9"), ("second", "k7aa")]);
         let find = |prefix| root.find_batch(prefix, |_| false).map_err(|error| error.to_string());
         assert_eq!(find("k7").unwrap(), "second");
         assert_eq!(find("k").unwrap_err(), "ambiguous batch ID; available batches: k3f9, k7aa");
@@ -204,18 +216,18 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_whose_handover_was_not_committed_is_not_found() {
-        let (_temporary, root) = root_with(&[]);
-        let [membership] = memberships("k3f9");
-        root.directory("staged").stage(&membership).unwrap();
+    fn uncommitted_handover_is_not_found() {
+        let (_temp_dir, root) = root_with(&[]);
+        let [membership] = create_memberships("k3f9");
+        root.daemon_dir("staged").stage(&membership).unwrap();
         assert_eq!(root.find_batch("k3f9", |_| true).unwrap_err().to_string(), "this host has no batch k3f9");
     }
 
     #[test]
-    fn in_a_shared_home_directory_the_daemon_of_this_host_is_found() {
-        let (_temporary, root) = root_with(&[("first", "k3f9"), ("second", "k3f9")]);
-        for running in ["first", "second"] {
-            assert_eq!(root.find_batch("k3", |name| name == running).unwrap(), running);
+    fn local_daemon_is_preferred_in_shared_home_directory() {
+        let (_temp_dir, root) = root_with(&[("first", "k3f9"), ("second", "k3f9")]);
+        for running_name in ["first", "second"] {
+            assert_eq!(root.find_batch("k3", |name| name == running_name).unwrap(), running_name);
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Runs the batch whenever this replica is the leader.
 //!
-//! When the leadership is lost, the manager is dropped without a word to any agent, and the next leader adopts their tasks.
+//! When the replica loses its leadership, the manager is dropped without notifying the agents, so that the next leader
+//! can adopt their tasks.
 
 use std::convert::Infallible;
 use std::io;
@@ -9,248 +10,273 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use titan_collections::SortedMap;
-use titan_config::paths::FILES_OF_OTHERS;
+use titan_config::paths::MIRRORED_FILES_DIR;
 use titan_config::{Error, ErrorKind};
-use titan_engine::driver::Observer;
+use titan_engine::driver::BatchObserver;
 use titan_engine::driver::notification::Notification;
 use titan_engine::outcome::BatchOutcome;
-use titan_engine::run::{Options, Ready};
-use titan_engine::summary::Summary;
-use titan_engine::tally::live::live;
-use titan_engine::tally::names::Names;
-use titan_engine::tally::{HostState, Tally};
-use titan_manager::journal::Entry;
-use titan_manager::{Counts, End, HostId, Manager, Report, Verdict};
+use titan_engine::run::{EngineOptions, PreparedBatch};
+use titan_engine::summary::RunSummary;
+use titan_engine::tally::names::TaskNames;
+use titan_engine::tally::progress::batch_progress;
+use titan_engine::tally::{BatchTally, HostStatus};
+use titan_manager::journal::JournalEntry;
+use titan_manager::{BatchCompletion, FinishReason, HostId, Manager, ManagerReport, TaskCounts};
 use titan_platform::sync::lock;
 use titan_proto::codec;
 use titan_proto::id::TaskId;
 use titan_raft::{Leadership, Raft};
-use titan_store::journal::Journal;
-use titan_store::live::Live;
-use titan_store::request::{Action, Call, Refusal, Request, Requester};
+use titan_store::journal::BatchJournal;
+use titan_store::progress::BatchProgress;
+use titan_store::request::{BatchRequest, ControlAction, RequestEnvelope, RequestRejection, RequestSender};
 use titan_store::system::boxed;
-use titan_store::view::History;
-use titan_store::{logs, now_ms};
+use titan_store::view::JournalSummary;
+use titan_store::{now_ms, service_logs};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
-use super::checkpoints::Replicator;
-use super::recovery::{self, Recovered};
+use super::checkpoints::CheckpointReplicator;
+use super::recovery::{self, RecoveredBatch};
 use super::replicated_log::ReplicatedLog;
-use super::transport::ThroughDaemons;
-use super::{Daemon, RETENTION, additions, revive};
-use crate::protocol::Outcome;
+use super::transport::DaemonTransport;
+use super::{Daemon, RETENTION_PERIOD, added_daemons, restart};
+use crate::protocol::RequestOutcome;
 use crate::transfer;
 
-/// Time between two updates of the progress report.
+/// Interval between updates of the progress report.
 const REPORT_INTERVAL: Duration = Duration::from_millis(400);
 
-/// What the leader shares with the connections of its clients.
-pub(super) struct Leading {
-    requester: Requester,
+/// The state that the leader shares with its client connections.
+pub(super) struct LeaderContext {
+    request_sender: RequestSender,
     /// The manager's working directory.
-    work: PathBuf,
-    /// `None` until the batch is recovered.
-    pub(super) live: Option<Live>,
-    /// The last notification about each host's state, for clients that connect later.
+    work_dir: PathBuf,
+    /// The latest progress report. `None` until the batch has been recovered.
+    pub(super) progress: Option<BatchProgress>,
+    /// The last encoded notification about each host's state, which is replayed to clients that connect later.
     pub(super) host_states: SortedMap<HostId, Vec<u8>>,
-    /// The reason for each host that was given up, by name. The log does not have it.
-    given_up: SortedMap<String, String>,
+    /// The reason why the manager gave up on each host that is down, by host name. The log does not record this.
+    down_reasons: SortedMap<String, String>,
 }
 
 pub(super) async fn run(daemon: &Arc<Daemon>) -> Infallible {
-    let started = daemon.raft.subscribe().wait_for(Option::is_some).await.map(|raft| raft.clone());
-    let raft = started.ok().flatten().expect("the daemon holds the sender");
+    let raft_result = daemon.raft.subscribe().wait_for(Option::is_some).await.map(|raft| raft.clone());
+    let raft = raft_result.ok().flatten().expect("the daemon holds the sender");
     loop {
-        let leadership = raft.lead().await;
-        let _ = std::fs::remove_dir_all(daemon.directory.work());
-        // The threads of an earlier term may still be writing to their own directory.
-        let work = daemon.directory.work().join(raft.state().borrow().term.to_string());
-        let (requester, requests) = Requester::channel();
-        let (host_states, given_up) = Default::default();
-        *lock(&daemon.leading) = Some(Leading { requester, work: work.clone(), live: None, host_states, given_up });
+        let leadership = raft.wait_for_leadership().await;
+        let _ = std::fs::remove_dir_all(daemon.directory.work_dir());
+        // Use one directory per term, because the threads of an earlier term may still be writing to theirs.
+        let work_dir = daemon.directory.work_dir().join(raft.status().borrow().term.to_string());
+        let (request_sender, requests) = RequestSender::channel();
+        let host_states = SortedMap::new();
+        let down_reasons = SortedMap::new();
+        *lock(&daemon.leader_context) = Some(LeaderContext {
+            request_sender,
+            work_dir: work_dir.clone(),
+            progress: None,
+            host_states,
+            down_reasons,
+        });
         tokio::select! {
             biased;
             reason = leadership.lost() => tracing::info!(%reason, "no longer the leader"),
-            Err(error) = lead(daemon, &raft, &leadership, &work, requests) => {
+            Err(error) = run_as_leader(daemon, &raft, &leadership, &work_dir, requests) => {
                 tracing::warn!(%error, "the leader cannot run the batch");
                 leadership.resign(error);
             }
-            never = revive::run(daemon) => match never {},
+            never = restart::run(daemon) => match never {},
         }
-        *lock(&daemon.leading) = None;
-        let _ = std::fs::remove_dir_all(daemon.directory.work());
+        *lock(&daemon.leader_context) = None;
+        let _ = std::fs::remove_dir_all(daemon.directory.work_dir());
     }
 }
 
 /// Passes a client's request to the manager.
-pub(super) async fn handle(daemon: &Daemon, request: Request) -> io::Result<Outcome> {
-    let is_finished = |leading: &Leading| leading.live.as_ref().is_some_and(|live| live.end.is_some());
-    let leading = lock(&daemon.leading).as_ref().map(|it| (it.requester.clone(), it.work.clone(), is_finished(it)));
-    let Some((requester, work, is_finished)) = leading else { return Ok(Outcome::NoLeader) };
-    let uploaded = daemon.directory.base().join(FILES_OF_OTHERS);
+pub(super) async fn handle_request(daemon: &Daemon, request: BatchRequest) -> io::Result<RequestOutcome> {
+    let has_finished =
+        |context: &LeaderContext| context.progress.as_ref().is_some_and(|progress| progress.end.is_some());
+    let context = lock(&daemon.leader_context)
+        .as_ref()
+        .map(|context| (context.request_sender.clone(), context.work_dir.clone(), has_finished(context)));
+    let Some((request_sender, work_dir, is_finished)) = context else { return Ok(RequestOutcome::NoLeader) };
+    let uploaded_dir = daemon.directory.base_dir().join(MIRRORED_FILES_DIR);
     match request {
-        Request::Cancel if is_finished => return Ok(Outcome::Responded(Ok(()))),
-        _ if is_finished => return Ok(Outcome::Responded(Err(Refusal::new("the batch has finished")))),
-        Request::UpdateServices(_) | Request::Control { action: Action::AddValues(_), .. } if uploaded.exists() => {
-            transfer::link_tree(&uploaded, &work.join(FILES_OF_OTHERS))?;
+        BatchRequest::Cancel if is_finished => return Ok(RequestOutcome::Responded(Ok(()))),
+        _ if is_finished => return Ok(RequestOutcome::Responded(Err(RequestRejection::new("the batch has finished")))),
+        BatchRequest::UpdateServices(_) | BatchRequest::Control { action: ControlAction::AddValues(_), .. }
+            if uploaded_dir.exists() =>
+        {
+            transfer::link_tree(&uploaded_dir, &work_dir.join(MIRRORED_FILES_DIR))?;
         }
-        Request::Control { action: Action::AddHost { daemon: ref added, .. }, .. } => {
-            // Recovery replaces the membership.
-            if lock(&daemon.leading).as_ref().is_none_or(|leading| leading.live.is_none()) {
-                return Ok(Outcome::NoLeader);
+        BatchRequest::Control { action: ControlAction::AddHost { daemon: ref encoded_daemon, .. }, .. } => {
+            // Refuse additions until recovery has finished, because recovery overwrites the membership.
+            if lock(&daemon.leader_context).as_ref().is_none_or(|context| context.progress.is_none()) {
+                return Ok(RequestOutcome::NoLeader);
             }
-            let response = additions::add(daemon, added, requester.call(request.clone())).await?;
-            return Ok(response.map_or(Outcome::NoLeader, Outcome::Responded));
+            let response =
+                added_daemons::add_daemon(daemon, encoded_daemon, request_sender.call(request.clone())).await?;
+            return Ok(response.map_or(RequestOutcome::NoLeader, RequestOutcome::Responded));
         }
         _ => {}
     }
-    Ok(requester.call(request).await.map_or(Outcome::NoLeader, Outcome::Responded))
+    Ok(request_sender.call(request).await.map_or(RequestOutcome::NoLeader, RequestOutcome::Responded))
 }
 
-/// Runs the batch to its end, reports the outcome until the retention period is over, and then removes the batch.
-async fn lead(
+/// Runs the batch to completion, serves its final status for the retention period, and then removes the batch.
+async fn run_as_leader(
     daemon: &Arc<Daemon>,
     raft: &Raft,
     leadership: &Leadership,
-    work: &Path,
-    requests: mpsc::Receiver<Call>,
+    work_dir: &Path,
+    requests: mpsc::Receiver<RequestEnvelope>,
 ) -> io::Result<()> {
     tracing::info!("elected leader; recovering the batch");
-    let format = recovery::read_format(&daemon.directory.base())?;
-    let journal = Journal::new(Arc::new(ReplicatedLog::new(leadership.clone(), format)));
+    let format = recovery::read_format(&daemon.directory.base_dir())?;
+    let journal = BatchJournal::new(Arc::new(ReplicatedLog::new(leadership.clone(), format)));
     let mut on_finish = None;
-    if let Some(mut recovered) = recovery::recover(daemon, raft, &journal, work).await? {
-        // A viewer removes the batch as soon as it sees the end. Like a download, the command delays that.
-        let command = recovered.batch.printing.on_finish.take().map(|command| (command, daemon.downloads.subscribe()));
+    if let Some(mut recovered) = recovery::recover(daemon, raft, &journal, work_dir).await? {
+        // An attached client removes the batch as soon as it finishes. Count the `on_finish` command as an active
+        // download, so that the removal waits for it.
+        let command =
+            recovered.batch.output.on_finish.take().map(|command| (command, daemon.active_downloads.subscribe()));
         let name = recovered.batch.name.clone();
-        let (verdict, tally) = manage(daemon, leadership, recovered, requests).await?;
-        let outcome = BatchOutcome::of_verdict(verdict);
-        if let Some((command, in_use)) = command {
-            let summary = Summary {
-                batch: &daemon.membership()?.batch,
+        let (completion, tally) = run_manager(daemon, leadership, recovered, requests).await?;
+        let outcome = BatchOutcome::from_completion(completion);
+        if let Some((command, download_guard)) = command {
+            let summary = RunSummary {
+                batch_id: &daemon.membership()?.batch_id,
                 name: &name,
                 outcome,
-                verdict: Some(verdict),
+                completion: Some(completion),
                 tally: &tally,
                 ended_at: std::time::Instant::now(),
-                delivered: None,
+                delivery: None,
             };
-            on_finish = Some((command, summary.json(), in_use));
+            on_finish = Some((command, summary.to_json(), download_guard));
         }
         let exit_code = outcome.exit_code();
-        journal.append([Entry::Ended { verdict, exit_code, is_final: true, at_ms: now_ms() }], None);
+        journal.append([JournalEntry::ManagerExited { completion, exit_code, is_final: true, at_ms: now_ms() }], None);
         journal.commit().await?;
-        let Verdict { completed, failed, cancelled, .. } = verdict;
+        let BatchCompletion { completed, failed, cancelled, .. } = completion;
         tracing::info!(completed, failed, cancelled, "the batch has finished");
     } else {
         drop(requests);
     }
-    let mut history = History::default();
-    recovery::replay(&daemon.directory.base(), raft, |entry| history.add(entry))?;
-    let mut status = history.status();
-    drop(history);
-    if let Some(leading) = &mut *lock(&daemon.leading) {
-        status.workers.iter_mut().for_each(|worker| worker.reason = leading.given_up.remove(&worker.host));
-        leading.live = Some(status.clone());
+    let mut journal_summary = JournalSummary::default();
+    recovery::replay(&daemon.directory.base_dir(), raft, |entry| journal_summary.add(entry))?;
+    let mut progress = journal_summary.status();
+    drop(journal_summary);
+    if let Some(context) = &mut *lock(&daemon.leader_context) {
+        progress.workers.iter_mut().for_each(|worker| worker.reason = context.down_reasons.remove(&worker.host));
+        context.progress = Some(progress.clone());
     }
-    // Only the leader that has committed the end runs this, so it runs at most once.
-    if let Some((command, summary, in_use)) = on_finish {
-        // A task of its own, because the leadership ends when the other replicas are removed.
+    // Only the leader that committed the batch's completion gets here with a command, so the command runs at most once.
+    if let Some((command, summary, download_guard)) = on_finish {
+        // Spawn a separate task, because this future is dropped when the other replicas are removed and the leadership
+        // ends.
         tokio::spawn(boxed(async move {
             let home = dirs::home_dir().unwrap_or_else(|| "/".into());
-            if let Err(problem) = titan_engine::on_finish::run(&command, &home, &summary).await {
-                tracing::warn!("{problem}");
+            if let Err(error) = titan_engine::on_finish::run(&command, &home, &summary).await {
+                tracing::warn!("{error}");
             }
-            drop(in_use);
+            drop(download_guard);
         }));
     }
-    sleep(RETENTION).await;
+    sleep(RETENTION_PERIOD).await;
     daemon.remove_all().await.map(drop)
 }
 
-async fn manage(
+async fn run_manager(
     daemon: &Arc<Daemon>,
     leadership: &Leadership,
-    Recovered { batch, directory, past }: Recovered,
-    requests: mpsc::Receiver<Call>,
-) -> io::Result<(Verdict, Tally)> {
-    let transport = Arc::new(ThroughDaemons::new(daemon, leadership.clone(), &batch.cluster));
-    let Counts { total, completed, failed, .. } = past.counts();
-    // No other replica would fare better. Finishing lets the user download the results and resume the batch locally.
-    let give_up = |error: Error| match error.kind {
+    RecoveredBatch { batch, directory, state }: RecoveredBatch,
+    requests: mpsc::Receiver<RequestEnvelope>,
+) -> io::Result<(BatchCompletion, BatchTally)> {
+    let transport = Arc::new(DaemonTransport::new(daemon, leadership.clone(), &batch.cluster));
+    let TaskCounts { total, completed, failed, .. } = state.counts();
+    // A usage error would recur on every replica, so finish the batch instead of resigning. The user can then download
+    // the results and resume the batch locally.
+    let handle_error = |error: Error| match error.kind {
         ErrorKind::Usage => {
             tracing::error!(%error, "the batch cannot run on its hosts");
             let cancelled = total.saturating_sub(completed + failed);
-            let tally = Tally::new(batch.cluster.names().map(str::to_owned));
-            Ok((Verdict { end: End::NoWorkers, completed, failed, cancelled }, tally))
+            let tally = BatchTally::new(batch.cluster.names().map(str::to_owned));
+            Ok((BatchCompletion { reason: FinishReason::NoWorkers, completed, failed, cancelled }, tally))
         }
         _ => Err(io::Error::other(error)),
     };
-    let ready = match Ready::new(&batch, &directory, past, Options { transport, ..Options::default() }) {
-        Ok(ready) => ready,
-        Err(error) => return give_up(error),
+    let prepared =
+        match PreparedBatch::new(&batch, &directory, state, EngineOptions { transport, ..EngineOptions::default() }) {
+            Ok(prepared) => prepared,
+            Err(error) => return handle_error(error),
+        };
+    let mut tally = BatchTally::from_recovered(&batch, prepared.host_names(), prepared.recovered());
+    let elapsed = Duration::from_millis(now_ms().saturating_sub(prepared.recovered().resumed_ms));
+    tally.started_at = tally.started_at.checked_sub(elapsed).unwrap_or(tally.started_at);
+    let names = TaskNames::new(&batch, prepared.jobs());
+    let checkpoints = &CheckpointReplicator::new(daemon)?;
+    let mut publisher = StatusPublisher {
+        daemon,
+        work_dir: directory.path(),
+        checkpoints,
+        tally,
+        names,
+        next_report_at: Instant::now(),
     };
-    let mut tally = Tally::restored(&batch, ready.hosts(), ready.past());
-    let elapsed = Duration::from_millis(now_ms().saturating_sub(ready.past().resumed_ms));
-    tally.begun = tally.begun.checked_sub(elapsed).unwrap_or(tally.begun);
-    let names = Names::of(&batch, ready.jobs());
-    let checkpoints = &Replicator::new(daemon)?;
-    let mut publisher =
-        Publisher { daemon, work: directory.path(), checkpoints, tally, names, next_report: Instant::now() };
-    let ended = tokio::select! {
+    let result = tokio::select! {
         biased;
-        ended = ready.lead(&mut publisher, requests) => ended,
+        result = prepared.run_as_leader(&mut publisher, requests) => result,
         never = checkpoints.run(directory.path()) => match never {},
     };
-    let ended = match ended {
-        Ok(ended) => ended,
-        Err(error) => return give_up(error),
+    let report = match result {
+        Ok(report) => report,
+        Err(error) => return handle_error(error),
     };
-    match (ended.write_error, ended.verdict) {
+    match (report.write_error, report.completion) {
         (Some(error), _) => Err(error),
-        (None, Some(verdict)) => Ok((verdict, publisher.tally)),
+        (None, Some(completion)) => Ok((completion, publisher.tally)),
         (None, None) => Err(io::Error::other("the manager stopped without a result")),
     }
 }
 
-/// Makes notifications and progress available to clients.
-struct Publisher<'a> {
+/// Publishes the manager's notifications and progress to clients.
+struct StatusPublisher<'a> {
     daemon: &'a Daemon,
-    work: &'a Path,
-    checkpoints: &'a Replicator<'a>,
-    tally: Tally,
-    names: Names,
-    next_report: Instant,
+    work_dir: &'a Path,
+    checkpoints: &'a CheckpointReplicator<'a>,
+    tally: BatchTally,
+    names: TaskNames,
+    next_report_at: Instant,
 }
 
-impl Observer for Publisher<'_> {
-    fn note(&mut self, notification: &Notification) {
-        self.tally.note(notification);
+impl BatchObserver for StatusPublisher<'_> {
+    fn on_notification(&mut self, notification: &Notification) {
+        self.tally.on_notification(notification);
         match notification {
-            Notification::CheckpointSaved { task } => self.checkpoints.save(self.work, *task),
-            Notification::Manager(Report::Completed { task, .. }) => self.checkpoints.remove(*task),
+            Notification::CheckpointSaved { task } => self.checkpoints.save(self.work_dir, *task),
+            Notification::Manager(ManagerReport::Completed { task, .. }) => self.checkpoints.remove(*task),
             _ => {}
         }
-        // Every host has been reached before, by the handover or by an earlier leader.
-        if let Notification::Trouble { host, .. } = notification
-            && let state @ HostState::Starting = &mut self.tally.hosts[host.0 as usize].state
+        // The handover or an earlier leader has already reached every host, so a host that fails to connect counts as
+        // disconnected rather than starting.
+        if let Notification::LaunchFailed { host, .. } = notification
+            && let state @ HostStatus::Starting = &mut self.tally.hosts[host.0 as usize].state
         {
-            *state = HostState::Away;
+            *state = HostStatus::Disconnected;
         }
-        let encode = || codec::encode_long(notification).unwrap_or_default();
+        let encode = || codec::encode_large(notification).unwrap_or_default();
         let host_state = match notification {
-            Notification::Joined { host, .. } => Some((*host, "connected to an agent", None)),
-            Notification::Lost { host, reason } => Some((*host, "lost an agent", Some(reason.as_str()))),
-            Notification::Down { host, error } => Some((*host, "gave up on a host", Some(error.reason.as_str()))),
+            Notification::HostJoined { host, .. } => Some((*host, "connected to an agent", None)),
+            Notification::SessionLost { host, reason } => Some((*host, "lost an agent", Some(reason.as_str()))),
+            Notification::HostDown { host, error } => Some((*host, "gave up on a host", Some(error.reason.as_str()))),
             _ => None,
         };
         if let Some((host, event, reason)) = host_state {
-            tracing::info!(host = self.tally.name(host), reason, "{event}");
-            if let Some(leading) = &mut *lock(&self.daemon.leading) {
-                leading.host_states.insert(host, encode());
-                if let Notification::Down { error, .. } = notification {
-                    leading.given_up.insert(self.tally.name(host).to_owned(), error.reason.clone());
+            tracing::info!(host = self.tally.host_name(host), reason, "{event}");
+            if let Some(context) = &mut *lock(&self.daemon.leader_context) {
+                context.host_states.insert(host, encode());
+                if let Notification::HostDown { error, .. } = notification {
+                    context.down_reasons.insert(self.tally.host_name(host).to_owned(), error.reason.clone());
                 }
             }
         }
@@ -259,26 +285,26 @@ impl Observer for Publisher<'_> {
         }
     }
 
-    fn wants_sessions(&self) -> bool {
+    fn traces_messages(&self) -> bool {
         false
     }
 
-    fn publish(&mut self, manager: &Manager) {
-        self.next_report = Instant::now();
-        self.tick(manager);
+    fn publish_status(&mut self, manager: &Manager) {
+        self.next_report_at = Instant::now();
+        self.on_refresh(manager);
     }
 
-    fn tick(&mut self, manager: &Manager) {
-        if Instant::now() >= self.next_report {
-            self.next_report = Instant::now() + REPORT_INTERVAL;
-            self.tally.observe(manager.controls());
-            let replicas: Vec<TaskId> = manager.replicas().iter().map(|replica| replica.task).collect();
-            let report = Live {
-                logs: logs::ends(self.work, &replicas),
-                ..live(&self.tally, manager, |task| self.names.label(task))
+    fn on_refresh(&mut self, manager: &Manager) {
+        if Instant::now() >= self.next_report_at {
+            self.next_report_at = Instant::now() + REPORT_INTERVAL;
+            self.tally.apply_controls(manager.controls());
+            let service_replicas: Vec<TaskId> = manager.replicas().iter().map(|replica| replica.task).collect();
+            let progress = BatchProgress {
+                logs: service_logs::read_tails(self.work_dir, &service_replicas),
+                ..batch_progress(&self.tally, manager, |task| self.names.label(task))
             };
-            if let Some(leading) = &mut *lock(&self.daemon.leading) {
-                leading.live = Some(report);
+            if let Some(context) = &mut *lock(&self.daemon.leader_context) {
+                context.progress = Some(progress);
             }
         }
     }

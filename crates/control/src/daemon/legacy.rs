@@ -1,6 +1,7 @@
-//! Connects a client to a host daemon of Titan 0.2.0, and restarts that daemon with its own executable if it is down.
+//! Connects a client to a host daemon of Titan 0.2.0. If the daemon is down, it is restarted with the 0.2.0 executable.
 //!
-//! Only that release can read the daemon's directory. Removing the directory needs no daemon.
+//! The old executable is required because only that release can read the daemon's directory. Removing the directory
+//! does not require a running daemon.
 
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
@@ -10,33 +11,35 @@ use std::process::Command;
 use std::time::Instant;
 use std::{fs, io, thread};
 
-use titan_agent::own_file::{cached_agents, legacy_daemon_roots};
-use titan_launch::local::AGENT_WORD;
+use titan_agent::executable_cache::{cached_agents, legacy_daemon_roots};
+use titan_launch::local::AGENT_SUBCOMMAND;
 use titan_proto::codec;
 
-use super::RETENTION;
-use super::directory::Root;
-use super::process::{RETRY_DELAY, START_TIMEOUT, is_running, meeting, relay};
+use super::RETENTION_PERIOD;
+use super::directory::DaemonRootDir;
+use super::process::{RETRY_DELAY, START_TIMEOUT, is_running, locate_socket, relay_stdio};
 use crate::legacy_names::{BY_BATCH_PREFIX, REMOVAL_PREFIX};
-use crate::protocol::NO_BATCH;
+use crate::protocol::NO_BATCH_MESSAGE;
 
 const MEMBERSHIP_FILE: &str = "appointment";
-/// The content of that file: the batch ID, this daemon's number, all daemons, the replicas, a certificate and a key.
-type Membership = (String, u16, Vec<(String, Vec<SocketAddr>, Vec<u8>)>, Vec<u16>, Vec<u8>, Vec<u8>);
+/// The content of [`MEMBERSHIP_FILE`]: the batch ID, this daemon's node ID, all daemons, the replicas, a certificate
+/// and a private key.
+type LegacyMembership = (String, u16, Vec<(String, Vec<SocketAddr>, Vec<u8>)>, Vec<u16>, Vec<u8>, Vec<u8>);
 
-/// Serves `titan agent NAME` for a name that starts with [`NAME_PREFIX`](crate::legacy_names::NAME_PREFIX).
+/// Implements `titan agent NAME` for a name that starts with [`NAME_PREFIX`](crate::legacy_names::NAME_PREFIX).
 pub(super) fn run(name: &str) -> io::Result<()> {
     let (name, is_removal) = name.strip_prefix(REMOVAL_PREFIX).map_or((name, false), |name| (name, true));
     let name = name.strip_prefix(BY_BATCH_PREFIX).map_or_else(|| Ok(name.to_owned()), find_batch)?;
-    sweep(&name);
-    let meeting = meeting(&name)?;
+    remove_stale_dirs(&name);
+    let socket = locate_socket(&name)?;
     let deadline = Instant::now() + START_TIMEOUT;
-    // While its lock is held, the daemon is starting, being restarted after a crash, or exiting.
+    // If the socket refuses connections while the lock is held, the daemon is starting, restarting after a crash, or
+    // exiting. Wait until it accepts a connection or releases the lock.
     let lock = loop {
-        if let Ok(stream) = meeting.connect() {
-            return relay(stream);
+        if let Ok(stream) = socket.connect() {
+            return relay_stdio(stream);
         }
-        if let Some(lock) = meeting.take_alive()? {
+        if let Some(lock) = socket.try_lock_liveness()? {
             break lock;
         }
         if Instant::now() > deadline {
@@ -47,20 +50,20 @@ pub(super) fn run(name: &str) -> io::Result<()> {
     let root = legacy_daemon_roots().find(|root| root.join(&name).is_dir());
     if is_removal && let Some(root) = &root {
         fs::remove_dir_all(root.join(&name))?;
-        Root::at(root).remove_if_empty();
+        DaemonRootDir::new(root).remove_if_empty();
     }
-    meeting.remove();
+    socket.remove();
     drop(lock);
     match root.filter(|_| !is_removal) {
-        Some(root) => Err(Command::new(find_executable(&root.join(&name))?).args([AGENT_WORD, &name]).exec()),
-        None => Err(io::Error::other(NO_BATCH)),
+        Some(root) => Err(Command::new(find_executable(&root.join(&name))?).args([AGENT_SUBCOMMAND, &name]).exec()),
+        None => Err(io::Error::other(NO_BATCH_MESSAGE)),
     }
 }
 
-/// Removes the directories of abandoned daemons, other than the one named `spared`.
-pub(super) fn sweep(spared: &str) {
+/// Removes the directories of abandoned legacy daemons, except for the daemon `current_name`.
+pub(super) fn remove_stale_dirs(current_name: &str) {
     for root in legacy_daemon_roots() {
-        Root::at(&root).sweep(RETENTION, |name| name == spared || is_running(name));
+        DaemonRootDir::new(&root).remove_stale(RETENTION_PERIOD, |name| name == current_name || is_running(name));
         let _ = fs::remove_dir(root);
     }
 }
@@ -68,27 +71,30 @@ pub(super) fn sweep(spared: &str) {
 /// Returns the name of the daemon whose batch ID starts with `prefix`.
 fn find_batch(prefix: &str) -> io::Result<String> {
     let directories = legacy_daemon_roots().flat_map(fs::read_dir).flatten().flatten();
-    let batch_of = |directory: fs::DirEntry| {
-        let (batch, ..): Membership =
-            codec::decode_long(&fs::read(directory.path().join(MEMBERSHIP_FILE)).ok()?).ok()?;
-        Some((batch, directory.file_name().into_string().ok()?))
+    let read_batch_and_name = |directory: fs::DirEntry| {
+        let (batch_id, ..): LegacyMembership =
+            codec::decode_large(&fs::read(directory.path().join(MEMBERSHIP_FILE)).ok()?).ok()?;
+        Some((batch_id, directory.file_name().into_string().ok()?))
     };
-    let matching: Vec<_> = directories.filter_map(batch_of).filter(|(batch, _)| batch.starts_with(prefix)).collect();
-    if matching.iter().any(|(batch, _)| *batch != matching[0].0) {
+    let matches: Vec<_> =
+        directories.filter_map(read_batch_and_name).filter(|(batch_id, _)| batch_id.starts_with(prefix)).collect();
+    if matches.iter().any(|(batch_id, _)| *batch_id != matches[0].0) {
         return Err(io::Error::other("ambiguous batch ID"));
     }
-    // Hosts that share a home directory each have a directory in it, but only one of these daemons runs on this host.
-    let name = matching.into_iter().map(|(_, name)| name).max_by_key(|name| is_running(name));
-    name.ok_or_else(|| io::Error::other(format!("{NO_BATCH} {prefix}")))
+    // If hosts share a home directory, it contains one daemon directory per host. Prefer the daemon that is running on
+    // this host.
+    let name = matches.into_iter().map(|(_, name)| name).max_by_key(|name| is_running(name));
+    name.ok_or_else(|| io::Error::other(format!("{NO_BATCH_MESSAGE} {prefix}")))
 }
 
-/// Returns a cached executable of Titan 0.2.0. Among several builds, the last one uploaded before the handover comes first.
+/// Finds a cached executable of Titan 0.2.0. If there are several builds, prefers the last one uploaded before the
+/// handover.
 fn find_executable(directory: &Path) -> io::Result<PathBuf> {
-    let modified = |path: &Path| fs::metadata(path).map_or(0, |metadata| metadata.mtime());
+    let mtime = |path: &Path| fs::metadata(path).map_or(0, |metadata| metadata.mtime());
     let mut agents = cached_agents();
-    let handed_over_at = modified(&directory.join(MEMBERSHIP_FILE));
+    let handed_over_at = mtime(&directory.join(MEMBERSHIP_FILE));
     titan_collections::sort_by_key(&mut agents, |agent| {
-        (modified(agent) > handed_over_at, modified(agent).abs_diff(handed_over_at))
+        (mtime(agent) > handed_over_at, mtime(agent).abs_diff(handed_over_at))
     });
     agents.into_iter().find(|agent| is_legacy_executable(agent)).ok_or_else(|| {
         io::Error::other(
@@ -99,7 +105,7 @@ fn find_executable(directory: &Path) -> io::Result<PathBuf> {
 }
 
 fn is_legacy_executable(path: &Path) -> bool {
-    // A standalone agent calls itself `titan-agent`, and contains no daemon.
+    // A standalone agent reports its name as `titan-agent`, and does not contain the daemon.
     let version = Command::new(path).arg("--version").output().map(|output| output.stdout).unwrap_or_default();
     version.starts_with(b"titan ") && String::from_utf8_lossy(&version).contains("(protocol 7,")
 }

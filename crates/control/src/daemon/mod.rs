@@ -1,28 +1,37 @@
-//! The host daemon: one process on each host of a detached batch, from the handover until the results are downloaded.
+//! The host daemon, a process that runs on each host of a detached batch from the handover until the results are
+//! downloaded.
 //!
-//! Every daemon lets the leader reach its host's agent. One, three or five are also manager replicas, which form a Raft
-//! group. A daemon is *configured* during the handover, *staged* when its configuration is durable, and *started* when it
-//! learns that the client has committed the handover.
+//! Every daemon gives the leader access to its host's agent. Some daemons, typically one, three or five, are also
+//! manager replicas and form a Raft group. A daemon goes through three states:
 //!
-//! - This file: the daemon's state and lifetime. [`server`], [`follow`]: its replies to calls.
-//! - [`leader`]: runs the batch while this replica leads. [`recovery`]: restores the batch from the log.
-//!   [`replicated_log`], [`transport`]: the log and the launchers that the leader gives the driver.
-//! - [`revive`]: restarts the daemons of hosts that have rebooted. [`checkpoints`]: replicates the checkpoints of tasks.
-//! - [`additions`]: daemons that are added while the batch runs.
-//! - [`directory`]: its files. [`platform`], [`tls`]: its network. [`process`]: its processes.
-//! - [`legacy`]: reaches and restarts the daemons of Titan 0.2.0.
+//! 1. *Configured*: it has received its membership during the handover.
+//! 2. *Staged*: it has persisted that configuration.
+//! 3. *Started*: it has learned that the client committed the handover.
+//!
+//! This module holds the daemon's state and controls its lifetime. The submodules are:
+//! - [`server`], [`follow`]: handle incoming calls.
+//! - [`leader`]: runs the batch while this replica is the leader.
+//! - [`recovery`]: restores the batch from the replicated log.
+//! - [`replicated_log`], [`transport`]: the log and the agent launchers that the leader passes to the driver.
+//! - [`restart`]: restarts the daemons of hosts that have rebooted.
+//! - [`checkpoints`]: replicates task checkpoints.
+//! - [`added_daemons`]: tracks the daemons that are added while the batch runs.
+//! - [`directory`]: the daemon's files.
+//! - [`network`], [`tls`]: the daemon's connections.
+//! - [`process`]: the daemon's processes.
+//! - [`legacy`]: connects to and restarts the daemons of Titan 0.2.0.
 
-mod additions;
+mod added_daemons;
 mod checkpoints;
 mod directory;
 mod follow;
 mod leader;
 mod legacy;
-mod platform;
+mod network;
 pub mod process;
 mod recovery;
 mod replicated_log;
-mod revive;
+mod restart;
 mod server;
 mod tls;
 mod transport;
@@ -38,108 +47,109 @@ use serde::de::DeserializeOwned;
 use titan_config::cluster::Ports;
 use titan_launch::Transport;
 use titan_platform::sync::lock;
-use titan_raft::{Raft, Stream};
+use titan_raft::{BoxedStream, Raft};
 use titan_store::system::{BoxFuture, System, boxed};
-use titan_store::{disk, make_folders};
-use titan_wal::Storage;
+use titan_store::{create_private_dir_all, disk};
+use titan_wal::WalStorage;
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use crate::connection::REPLY_TIMEOUT;
 use crate::membership::{Membership, NodeId};
-pub use crate::protocol::{AgentStart, Listening};
-use crate::protocol::{Call, NO_BATCH, Reply, Unreached};
+pub use crate::protocol::{AgentLaunchSpec, ListenerInfo};
+use crate::protocol::{DaemonCall, DaemonReply, NO_BATCH_MESSAGE, UnreachablePeers};
 use crate::wire;
-use directory::Directory;
-use leader::Leading;
-pub use platform::Platform;
+use directory::DaemonDir;
+use leader::LeaderContext;
+pub use network::DaemonNetwork;
 use server::Caller;
 
-/// Time without a client after which a daemon that was not started exits.
+/// Time without any connection after which a daemon that has not been started exits.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time for which a finished or abandoned batch is kept.
-const RETENTION: Duration = Duration::from_secs(90 * 24 * 3600);
-/// Time that other downloads get to finish once the daemon has been told to remove the batch.
-const DOWNLOAD_GRACE: Duration = Duration::from_secs(600);
-/// Time in which another daemon must answer a call that involves no work.
+/// How long a finished or abandoned batch is retained.
+const RETENTION_PERIOD: Duration = Duration::from_secs(90 * 24 * 3600);
+/// Maximum time that the removal of the batch waits for active downloads to finish.
+const DOWNLOAD_GRACE_PERIOD: Duration = Duration::from_secs(600);
+/// Timeout for calls that a peer can answer immediately.
 const PEER_TIMEOUT: Duration = Duration::from_secs(8);
-/// Maximum number of notifications that wait for a download. One that falls further behind misses some.
-const MAX_NOTIFICATIONS: usize = 4_096;
+/// Maximum number of notifications queued for a download. A download that lags further behind loses notifications.
+const MAX_QUEUED_NOTIFICATIONS: usize = 4_096;
 
-/// The state of a daemon.
+/// The state of a host daemon.
 pub struct Daemon {
-    directory: Directory,
+    directory: DaemonDir,
     system: Arc<dyn System>,
-    platform: Arc<dyn Platform>,
-    /// How this host logs in to others.
+    network: Arc<dyn DaemonNetwork>,
+    /// The transport with which this host logs in to other hosts.
     transport: Arc<dyn Transport>,
     membership: Mutex<Option<Arc<Membership>>>,
     is_started: AtomicBool,
-    /// Set once this daemon is a started replica.
+    /// The Raft handle. Set once the daemon has started, if it is a replica.
     raft: watch::Sender<Option<Raft>>,
-    raft_network: Mutex<JoinSet<()>>,
-    leading: Mutex<Option<Leading>>,
+    raft_tasks: Mutex<JoinSet<()>>,
+    leader_context: Mutex<Option<LeaderContext>>,
     notifications: broadcast::Sender<Vec<u8>>,
-    /// Serializes uploads.
-    uploading: tokio::sync::Mutex<()>,
-    /// Serializes the addition of daemons.
-    adding: tokio::sync::Mutex<()>,
-    /// Has a receiver for each download in progress.
-    downloads: watch::Sender<()>,
-    /// Has a receiver for each connection of a client or of the leader.
-    callers: watch::Sender<()>,
+    /// Ensures that only one upload is processed at a time.
+    upload_lock: tokio::sync::Mutex<()>,
+    /// Ensures that only one daemon is added at a time.
+    membership_lock: tokio::sync::Mutex<()>,
+    /// Tracks the downloads in progress, each of which holds a receiver.
+    active_downloads: watch::Sender<()>,
+    /// Tracks the connections from clients and from the leader, each of which holds a receiver.
+    active_connections: watch::Sender<()>,
     is_removed: watch::Sender<bool>,
 }
 
 impl Daemon {
-    /// Runs a daemon until it is no longer needed. `clients` delivers connections of the daemon's own user.
+    /// Runs a daemon until it is removed or has been idle for too long. `clients` yields the connections from the user
+    /// who owns the daemon.
     pub async fn run(
         directory: &Path,
         system: Arc<dyn System>,
-        platform: Arc<dyn Platform>,
+        network: Arc<dyn DaemonNetwork>,
         transport: Arc<dyn Transport>,
-        clients: mpsc::Receiver<Stream>,
+        clients: mpsc::Receiver<BoxedStream>,
     ) -> io::Result<()> {
         let daemon = Arc::new(Self {
-            directory: Directory::new(directory),
+            directory: DaemonDir::new(directory),
             system,
-            platform,
+            network,
             transport,
             membership: Mutex::default(),
             is_started: AtomicBool::new(false),
             raft: watch::Sender::new(None),
-            raft_network: Mutex::default(),
-            leading: Mutex::default(),
-            notifications: broadcast::Sender::new(MAX_NOTIFICATIONS),
-            uploading: tokio::sync::Mutex::default(),
-            adding: tokio::sync::Mutex::default(),
-            downloads: watch::Sender::new(()),
-            callers: watch::Sender::new(()),
+            raft_tasks: Mutex::default(),
+            leader_context: Mutex::default(),
+            notifications: broadcast::Sender::new(MAX_QUEUED_NOTIFICATIONS),
+            upload_lock: tokio::sync::Mutex::default(),
+            membership_lock: tokio::sync::Mutex::default(),
+            active_downloads: watch::Sender::new(()),
+            active_connections: watch::Sender::new(()),
             is_removed: watch::Sender::new(false),
         });
         daemon.restore()?;
-        // A task of its own, because recovery and the driver block this one at times.
-        let mut listener = JoinSet::new();
-        listener.spawn(boxed(Arc::clone(&daemon).listen_again()));
-        listener.spawn(boxed(Arc::clone(&daemon).accept(clients)));
-        let keeps_directory = tokio::select! {
+        // Accept connections in separate tasks, because recovery and the driver sometimes block this task.
+        let mut background_tasks = JoinSet::new();
+        background_tasks.spawn(boxed(Arc::clone(&daemon).restore_listener()));
+        background_tasks.spawn(boxed(Arc::clone(&daemon).accept_connections(clients)));
+        let keep_directory = tokio::select! {
             never = leader::run(&daemon) => match never {},
-            () = daemon.removed() => false,
-            () = daemon.unneeded() => !daemon.is_started() && daemon.directory.is_staged(),
+            () = daemon.wait_for_removal() => false,
+            () = daemon.wait_until_idle() => !daemon.is_started() && daemon.directory.is_staged(),
         };
-        listener.shutdown().await;
-        lock(&daemon.raft_network).abort_all();
-        if !keeps_directory {
+        background_tasks.shutdown().await;
+        lock(&daemon.raft_tasks).abort_all();
+        if !keep_directory {
             daemon.directory.remove();
         }
         Ok(())
     }
 
-    /// Continues where an earlier process stopped.
+    /// Restores the state that a previous daemon process persisted, if any.
     fn restore(&self) -> io::Result<()> {
-        let Some(membership) = self.directory.membership()? else { return Ok(()) };
-        tracing::info!(batch = membership.batch, "the daemon has restarted");
+        let Some(membership) = self.directory.read_membership()? else { return Ok(()) };
+        tracing::info!(batch = membership.batch_id, "the daemon has restarted");
         self.configure(membership)?;
         if self.directory.is_started() {
             self.start()?;
@@ -147,64 +157,69 @@ impl Daemon {
         Ok(())
     }
 
-    /// Listens on the port that the other daemons know. If something else has taken it, clients are still served.
-    async fn listen_again(self: Arc<Self>) {
-        let Some(port) = self.membership().ok().and_then(|it| Some(it.node(it.id)?.port)) else { return };
-        while let Err(error) = self.platform.listen(Some(Ports { first: port, last: port })).await {
+    /// After a restart, listens again on the port that the peers know. If the port is in use, keeps retrying; clients
+    /// are still served in the meantime.
+    async fn restore_listener(self: Arc<Self>) {
+        let Some(port) = self.membership().ok().and_then(|membership| Some(membership.node(membership.id)?.port))
+        else {
+            return;
+        };
+        while let Err(error) = self.network.listen(Some(Ports { first: port, last: port })).await {
             tracing::warn!(port, %error, "cannot listen for the other daemons");
             sleep(PEER_TIMEOUT).await;
         }
     }
 
-    async fn accept(self: Arc<Self>, mut clients: mpsc::Receiver<Stream>) {
+    async fn accept_connections(self: Arc<Self>, mut clients: mpsc::Receiver<BoxedStream>) {
         let mut connections = JoinSet::new();
         loop {
             let (caller, stream) = tokio::select! {
                 Some(stream) = clients.recv() => (Caller::Client, stream),
-                (id, stream) = self.platform.accept() => (Caller::Peer(id), stream),
+                (id, stream) = self.network.accept() => (Caller::Peer(id), stream),
                 Some(_) = connections.join_next() => continue,
             };
             connections.spawn(boxed(server::serve(Arc::clone(&self), caller, stream)));
         }
     }
 
-    /// Waits until the batch is removed and no download needs it any more.
-    async fn removed(&self) {
+    /// Waits until the batch has been removed and the active downloads have finished or timed out.
+    async fn wait_for_removal(&self) {
         let _ = self.is_removed.subscribe().wait_for(|is_removed| *is_removed).await;
-        let _ = tokio::time::timeout(DOWNLOAD_GRACE, self.downloads.closed()).await;
-        // Lets the reply to the call leave.
+        let _ = tokio::time::timeout(DOWNLOAD_GRACE_PERIOD, self.active_downloads.closed()).await;
+        // Give the reply to the removal call time to be sent.
         sleep(Duration::from_millis(20)).await;
     }
 
-    /// Waits until neither a client nor a leader has been in contact for too long.
-    async fn unneeded(&self) {
+    /// Waits until the daemon has had no contact with a client or a leader for too long.
+    async fn wait_until_idle(&self) {
         let mut last_contact = Instant::now();
         let mut last_touched = Instant::now();
         loop {
             sleep(IDLE_TIMEOUT / 3).await;
-            if last_touched.elapsed() >= RETENTION / 90 {
-                // Hosts that share this directory tell from modification times that it is in use.
+            if last_touched.elapsed() >= RETENTION_PERIOD / 90 {
+                // Update the modification time, so that other hosts that share this file system do not remove the
+                // directory as stale.
                 let _ = self.is_started().then(|| self.directory.mark_started());
                 last_touched = Instant::now();
             }
-            let has_leader = self.raft().is_ok_and(|raft| raft.state().borrow().leader.is_some());
-            if has_leader || self.callers.receiver_count() > 0 {
+            let has_leader = self.raft().is_ok_and(|raft| raft.status().borrow().leader.is_some());
+            if has_leader || self.active_connections.receiver_count() > 0 {
                 last_contact = Instant::now();
-            } else if last_contact.elapsed() >= if self.is_started() { RETENTION } else { IDLE_TIMEOUT } {
+            } else if last_contact.elapsed() >= if self.is_started() { RETENTION_PERIOD } else { IDLE_TIMEOUT } {
                 return;
             }
         }
     }
 
     fn configure(&self, membership: Membership) -> io::Result<()> {
-        make_folders(self.directory.path())?;
-        self.platform.configure(&membership)?;
+        create_private_dir_all(self.directory.path())?;
+        self.network.configure(&membership)?;
         *lock(&self.membership) = Some(Arc::new(membership));
         Ok(())
     }
 
     fn membership(&self) -> io::Result<Arc<Membership>> {
-        lock(&self.membership).clone().ok_or_else(|| io::Error::other(NO_BATCH))
+        lock(&self.membership).clone().ok_or_else(|| io::Error::other(NO_BATCH_MESSAGE))
     }
 
     fn raft(&self) -> io::Result<Raft> {
@@ -215,18 +230,19 @@ impl Daemon {
         self.is_started.load(Ordering::Acquire)
     }
 
-    /// Acts on the news that the handover is committed. Returns false if the daemon knew that.
+    /// Starts the daemon after the handover has been committed. Returns `false` if the daemon already knew of the
+    /// commit.
     fn start(&self) -> io::Result<bool> {
         let membership = self.membership()?;
-        let mut raft_network = lock(&self.raft_network);
+        let mut raft_tasks = lock(&self.raft_tasks);
         if self.is_started() {
             return Ok(false);
         }
         if !self.directory.is_staged() {
-            return Err(io::Error::other(NO_BATCH));
+            return Err(io::Error::other(NO_BATCH_MESSAGE));
         }
-        let is_news = !self.directory.is_started();
-        // Without the mark, the next process waits to be told again.
+        let is_first_start = !self.directory.is_started();
+        // Errors are harmless: without the marker, a restarted daemon just waits to be notified again.
         let _ = self.directory.mark_started();
         if membership.is_replica(membership.id) {
             let id = membership.id;
@@ -235,33 +251,34 @@ impl Daemon {
             let environment = RaftEnvironment {
                 directory: self.directory.clone(),
                 system: Arc::clone(&self.system),
-                platform: Arc::clone(&self.platform),
+                network: Arc::clone(&self.network),
             };
-            let (raft, tasks) = titan_raft::start(titan_raft::Config { id, replicas, seed }, Arc::new(environment))?;
+            let (raft, tasks) =
+                titan_raft::start(titan_raft::RaftConfig { id, replicas, seed }, Arc::new(environment))?;
             self.system.spawn_thread("raft", tasks.storage)?;
-            raft_network.spawn(tasks.network);
+            raft_tasks.spawn(tasks.network);
             self.raft.send_replace(Some(raft));
         }
         let hosts: Vec<&str> = membership.nodes.iter().map(|node| node.host.as_str()).collect();
         tracing::info!(id = membership.id, ?hosts, replicas = ?membership.replicas, "the daemon has started");
         self.is_started.store(true, Ordering::Release);
-        Ok(is_news)
+        Ok(is_first_start)
     }
 
-    async fn call_peer<T: DeserializeOwned>(&self, id: NodeId, call: &Call) -> io::Result<T> {
-        let mut stream = self.platform.connect(id).await?;
+    async fn call_peer<T: DeserializeOwned>(&self, id: NodeId, call: &DaemonCall) -> io::Result<T> {
+        let mut stream = self.network.connect(id).await?;
         wire::send(&mut stream, call).await?;
-        wire::receive::<Reply<T>>(&mut stream, REPLY_TIMEOUT).await?.map_err(io::Error::other)
+        wire::receive::<DaemonReply<T>>(&mut stream, REPLY_TIMEOUT).await?.map_err(io::Error::other)
     }
 
-    /// Makes a call on all other daemons at once, and returns those that failed.
-    async fn call_all(self: &Arc<Self>, call: &Call) -> io::Result<Unreached> {
+    /// Calls all other daemons concurrently, and returns those for which the call failed.
+    async fn call_all(self: &Arc<Self>, call: &DaemonCall) -> io::Result<UnreachablePeers> {
         let membership = self.membership()?;
         let mut calls = JoinSet::new();
         for id in membership.ids().filter(|id| *id != membership.id) {
             let daemon = Arc::clone(self);
             let call = call.clone();
-            calls.spawn(async move { (id, wire::within(PEER_TIMEOUT, daemon.call_peer::<()>(id, &call)).await) });
+            calls.spawn(async move { (id, wire::with_timeout(PEER_TIMEOUT, daemon.call_peer::<()>(id, &call)).await) });
         }
         Ok(calls
             .join_all()
@@ -271,38 +288,46 @@ impl Daemon {
             .collect())
     }
 
-    /// Makes the daemon exit. Unless a download needs the files, they go now: the caller forgets this host on the reply.
+    /// Makes the daemon exit. Unless a download is in progress, the directory is removed immediately, because the
+    /// caller stops tracking this host once it receives the reply.
     fn remove(&self) {
         self.is_removed.send_replace(true);
-        if self.downloads.receiver_count() == 0 {
+        if self.active_downloads.receiver_count() == 0 {
             self.directory.remove();
         }
     }
 
-    /// Removes the batch from all hosts, and returns those on which it succeeded.
+    /// Removes the batch from all hosts, and returns the hosts on which the removal succeeded.
     async fn remove_all(self: &Arc<Self>) -> io::Result<Vec<String>> {
         let membership = self.membership()?;
-        let unreached = self.call_all(&Call::Remove).await?;
+        let unreachable_peers = self.call_all(&DaemonCall::Remove).await?;
         self.remove();
-        Ok(membership.ids().filter(|id| !unreached.contains_key(id)).map(|id| membership.host(id)).collect())
+        Ok(membership
+            .ids()
+            .filter(|id| !unreachable_peers.contains_key(id))
+            .map(|id| membership.host_name(id))
+            .collect())
     }
 
-    /// Runs blocking work on a thread of its own.
-    async fn unblock<T: Send + 'static>(&self, work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
-        let (sender, result) = tokio::sync::oneshot::channel();
+    /// Runs blocking work on a dedicated thread.
+    async fn run_blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let (sender, receiver) = tokio::sync::oneshot::channel();
         self.system.spawn_thread("blocking", Box::pin(async move { drop(sender.send(work())) }))?;
-        result.await.map_err(io::Error::other)?
+        receiver.await.map_err(io::Error::other)?
     }
 }
 
 struct RaftEnvironment {
-    directory: Directory,
+    directory: DaemonDir,
     system: Arc<dyn System>,
-    platform: Arc<dyn Platform>,
+    network: Arc<dyn DaemonNetwork>,
 }
 
-impl titan_raft::Environment for RaftEnvironment {
-    fn open(&self, name: &str) -> io::Result<Arc<dyn Storage>> {
+impl titan_raft::ReplicaEnvironment for RaftEnvironment {
+    fn open(&self, name: &str) -> io::Result<Arc<dyn WalStorage>> {
         let path = self.directory.path().join(name);
         let is_new = !path.exists();
         let storage = self.system.open_log(&path)?;
@@ -316,10 +341,10 @@ impl titan_raft::Environment for RaftEnvironment {
         self.system.uptime()
     }
 
-    fn connect(&self, to: NodeId) -> BoxFuture<'_, io::Result<Stream>> {
+    fn connect(&self, peer: NodeId) -> BoxFuture<'_, io::Result<BoxedStream>> {
         Box::pin(async move {
-            let mut stream = self.platform.connect(to).await?;
-            wire::send(&mut stream, &Call::Raft).await?;
+            let mut stream = self.network.connect(peer).await?;
+            wire::send(&mut stream, &DaemonCall::Raft).await?;
             Ok(stream)
         })
     }

@@ -1,7 +1,8 @@
-//! The processes of a daemon, all started as `titan agent NAME [ROLE]`.
+//! The processes of a daemon, which are all started as `titan agent NAME [ROLE]`.
 //!
-//! Without a role, the process relays its stdin and stdout, which usually come from `ssh`, to the daemon's socket. If there is
-//! no daemon, it starts a `supervise` process, which restarts the `serve` process whenever that crashes.
+//! Without a role, the process relays its stdin and stdout, which are usually connected to `ssh`, to the daemon's
+//! socket. If the daemon is not running, the relay first starts a `supervise` process. The supervisor runs the `serve`
+//! process, and restarts it whenever it crashes.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -13,36 +14,37 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::io::{FdFlags, fcntl_setfd};
-use titan_agent::serve::lasting;
-use titan_agent::serve::meeting::{Meeting, is_own};
+use titan_agent::serve::logout_resistant_command;
+use titan_agent::serve::socket::{AgentSocket, is_same_user};
 use titan_config::Error;
-use titan_launch::Direct;
-use titan_launch::local::AGENT_WORD;
+use titan_launch::DirectTransport;
+use titan_launch::local::AGENT_SUBCOMMAND;
 use titan_platform::descriptors::close_others_on_exec;
 use titan_platform::executable;
-use titan_raft::Stream;
-use titan_store::system::{Os, boxed};
+use titan_raft::BoxedStream;
+use titan_store::system::{RealSystem, boxed};
 use tokio::net::UnixListener;
 use tokio::sync::mpsc;
 
-use super::directory::Root;
-use super::platform::HostPlatform;
-use super::{Daemon, RETENTION, legacy};
+use super::directory::DaemonRootDir;
+use super::network::TlsNetwork;
+use super::{Daemon, RETENTION_PERIOD, legacy};
 use crate::connection::{BY_BATCH_PREFIX, DAEMON_PREFIX};
 use crate::{diagnostics, legacy_names};
 
-const SUPERVISE: &str = "supervise";
-const SERVE: &str = "serve";
+const SUPERVISE_ROLE: &str = "supervise";
+const SERVE_ROLE: &str = "serve";
 pub(super) const START_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Minimum time between two starts of the `serve` process.
 const RESTART_INTERVAL: Duration = Duration::from_secs(1);
 const RELAY_BUFFER_BYTES: usize = 64 << 10;
 
-/// Runs the process that the arguments after `agent` ask for. Returns `None` if they ask for an agent.
-pub fn main(arguments: &[String]) -> Option<ExitCode> {
-    let result = match arguments.first()? {
-        name if name.starts_with(DAEMON_PREFIX) => run(name, arguments.get(1).map(String::as_str)),
+/// Runs the daemon process that `args` selects, where `args` are the arguments after `titan agent`. Returns `None` if
+/// they select a regular agent.
+pub fn main(args: &[String]) -> Option<ExitCode> {
+    let result = match args.first()? {
+        name if name.starts_with(DAEMON_PREFIX) => run(name, args.get(1).map(String::as_str)),
         name if name.starts_with(legacy_names::NAME_PREFIX) => legacy::run(name),
         _ => return None,
     };
@@ -52,131 +54,136 @@ pub fn main(arguments: &[String]) -> Option<ExitCode> {
 fn run(name: &str, role: Option<&str>) -> io::Result<()> {
     let name = match name.strip_prefix(BY_BATCH_PREFIX) {
         None => name.to_owned(),
-        Some(id) => {
-            let root = Root::find()?;
-            root.find_batch(id, is_running).inspect_err(|_| root.remove_if_empty()).map_err(io::Error::other)?
+        Some(prefix) => {
+            let root = DaemonRootDir::find_or_create()?;
+            root.find_batch(prefix, is_running).inspect_err(|_| root.remove_if_empty()).map_err(io::Error::other)?
         }
     };
     let _ = rustix::process::setsid();
-    let meeting = meeting(&name)?;
+    let socket = locate_socket(&name)?;
     match role {
-        Some(SUPERVISE) => supervise(&name, &meeting),
-        Some(SERVE) => serve(&name, &meeting),
-        _ => relay(connect(&name, &meeting)?),
+        Some(SUPERVISE_ROLE) => supervise(&name, &socket),
+        Some(SERVE_ROLE) => serve(&name, &socket),
+        _ => relay_stdio(connect_or_start(&name, &socket)?),
     }
 }
 
-pub(super) fn meeting(name: &str) -> io::Result<Meeting> {
-    Meeting::named(name)
+pub(super) fn locate_socket(name: &str) -> io::Result<AgentSocket> {
+    AgentSocket::locate(name)
         .ok_or_else(|| io::Error::other("cannot create a private directory in /tmp, /var/tmp or /dev/shm"))
 }
 
 pub(super) fn is_running(name: &str) -> bool {
-    Meeting::named(name).is_some_and(|meeting| meeting.connect().is_ok())
+    AgentSocket::locate(name).is_some_and(|socket| socket.connect().is_ok())
 }
 
-fn connect(name: &str, meeting: &Meeting) -> io::Result<UnixStream> {
+fn connect_or_start(name: &str, socket: &AgentSocket) -> io::Result<UnixStream> {
     let deadline = Instant::now() + START_TIMEOUT;
     loop {
-        if let Ok(stream) = meeting.connect() {
+        if let Ok(stream) = socket.connect() {
             return Ok(stream);
         }
         if Instant::now() > deadline {
             return Err(io::Error::other("the host daemon did not start"));
         }
-        if !start_supervisor(name, meeting)? {
+        if !start_supervisor(name, socket)? {
             thread::sleep(RETRY_DELAY);
         }
     }
 }
 
-/// Returns true once the new daemon listens, and false if another one holds its name.
-fn start_supervisor(name: &str, meeting: &Meeting) -> io::Result<bool> {
-    let (mut command, _) = lasting(&std::env::args_os().next().unwrap_or_else(|| "titan".into()))?;
-    command.args([AGENT_WORD, name, SUPERVISE]).current_dir("/");
-    let mut supervisor = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(meeting.make_log()?).spawn()?;
-    let stdout = supervisor.stdout.take().expect("it is piped");
+/// Starts a supervisor, and waits until its daemon is listening. Returns `false` if another supervisor already holds
+/// the lock for `name`.
+fn start_supervisor(name: &str, socket: &AgentSocket) -> io::Result<bool> {
+    let (mut command, _) = logout_resistant_command(&std::env::args_os().next().unwrap_or_else(|| "titan".into()))?;
+    command.args([AGENT_SUBCOMMAND, name, SUPERVISE_ROLE]).current_dir("/");
+    let mut supervisor = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(socket.create_log()?).spawn()?;
+    let stdout = supervisor.stdout.take().expect("stdout is piped");
     Ok(BufReader::new(stdout).read_line(&mut String::new())? > 0)
 }
 
-pub(super) fn relay(daemon: UnixStream) -> io::Result<()> {
+pub(super) fn relay_stdio(daemon: UnixStream) -> io::Result<()> {
     let mut replies = daemon.try_clone()?;
     thread::spawn(move || {
-        let _ = copy(&mut io::stdin().lock(), &mut &daemon);
+        let _ = copy_and_flush(&mut io::stdin().lock(), &mut &daemon);
         let _ = daemon.shutdown(Shutdown::Write);
     });
-    copy(&mut replies, &mut io::stdout().lock())
+    copy_and_flush(&mut replies, &mut io::stdout().lock())
 }
 
-/// Unlike `io::copy`, this does not splice, which would block whoever polls the other end of the pipe.
-fn copy(from: &mut impl Read, to: &mut impl Write) -> io::Result<()> {
+/// Copies with plain reads and writes. `io::copy` may use `splice`, which would block a process that polls the other
+/// end of the pipe.
+fn copy_and_flush(reader: &mut impl Read, writer: &mut impl Write) -> io::Result<()> {
     let mut buffer = vec![0; RELAY_BUFFER_BYTES];
     loop {
-        match from.read(&mut buffer)? {
+        match reader.read(&mut buffer)? {
             0 => return Ok(()),
-            length => to.write_all(&buffer[..length])?,
+            length => writer.write_all(&buffer[..length])?,
         }
-        to.flush()?;
+        writer.flush()?;
     }
 }
 
-fn supervise(name: &str, meeting: &Meeting) -> io::Result<()> {
-    let Some(alive) = meeting.take_alive()? else { return Ok(()) };
+fn supervise(name: &str, socket: &AgentSocket) -> io::Result<()> {
+    let Some(liveness_lock) = socket.try_lock_liveness()? else { return Ok(()) };
     close_others_on_exec();
-    // The child inherits the lock, so no second daemon starts while either process lives.
-    fcntl_setfd(&alive, FdFlags::empty())?;
+    // Let the child inherit the lock, so that no second daemon can start while either process is alive.
+    fcntl_setfd(&liveness_lock, FdFlags::empty())?;
     loop {
         let started = Instant::now();
-        let child = executable::command(None)?.args([AGENT_WORD, name, SERVE]).stdin(Stdio::null()).spawn();
+        let child = executable::command(None)?.args([AGENT_SUBCOMMAND, name, SERVE_ROLE]).stdin(Stdio::null()).spawn();
         close_stdout()?;
         if child?.wait()?.code().is_some() {
             break;
         }
         thread::sleep(RESTART_INTERVAL.saturating_sub(started.elapsed()));
     }
-    meeting.remove();
-    drop(alive);
+    socket.remove();
+    drop(liveness_lock);
     Ok(())
 }
 
-fn serve(name: &str, meeting: &Meeting) -> io::Result<()> {
+fn serve(name: &str, socket: &AgentSocket) -> io::Result<()> {
     // Agents outlive this process, and must not inherit its lock.
     close_others_on_exec();
-    let root = Root::find()?;
-    root.sweep(RETENTION, |other| other == name || is_running(other));
-    legacy::sweep(name);
-    let directory = root.directory(name);
+    let root = DaemonRootDir::find_or_create()?;
+    root.remove_stale(RETENTION_PERIOD, |other_name| other_name == name || is_running(other_name));
+    legacy::remove_stale_dirs(name);
+    let directory = root.daemon_dir(name);
     diagnostics::log_to_directory(directory.path());
-    // Unwinding would tell the agents to stop their tasks. After a crash, the next leader adopts them.
+    // Abort on panic, because unwinding would make the agents stop their tasks. After an abort, the next leader adopts
+    // those tasks.
     std::panic::set_hook(Box::new(|panic| {
         tracing::error!("{panic}");
         std::process::abort();
     }));
-    let listener = meeting.listen()?;
+    let listener = socket.listen()?;
     listener.set_nonblocking(true)?;
     println!("ready");
     close_stdout()?;
-    let served = titan_engine::runtime::block_on(async {
+    let result = titan_engine::runtime::block_on(async {
         let (sender, clients) = mpsc::channel(1);
         tokio::spawn(boxed(accept_clients(UnixListener::from_std(listener)?, sender)));
-        let platform = Arc::new(HostPlatform::new());
-        Ok::<_, Error>(Daemon::run(directory.path(), Arc::new(Os), platform, Arc::new(Direct), clients).await?)
+        let network = Arc::new(TlsNetwork::new());
+        Ok::<_, Error>(
+            Daemon::run(directory.path(), Arc::new(RealSystem), network, Arc::new(DirectTransport), clients).await?,
+        )
     });
     root.remove_if_empty();
-    served.inspect_err(|error| tracing::error!(%error, "the daemon cannot run")).map_err(io::Error::other)
+    result.inspect_err(|error| tracing::error!(%error, "the daemon cannot run")).map_err(io::Error::other)
 }
 
-async fn accept_clients(listener: UnixListener, clients: mpsc::Sender<Stream>) {
+async fn accept_clients(listener: UnixListener, clients: mpsc::Sender<BoxedStream>) {
     loop {
         let accepted = listener.accept().await.and_then(|(stream, _)| stream.into_std());
-        match accepted.ok().filter(is_own).map(tokio::net::UnixStream::from_std) {
+        match accepted.ok().filter(is_same_user).map(tokio::net::UnixStream::from_std) {
             Some(Ok(stream)) => drop(clients.send(Box::new(stream)).await),
             _ => tokio::time::sleep(RETRY_DELAY).await,
         }
     }
 }
 
-/// Ends the stream on which the relay waits for the daemon to listen.
+/// Replaces stdout with `/dev/null`. This closes the pipe on which the relay waits for the daemon to start listening.
 fn close_stdout() -> io::Result<()> {
     io::stdout().flush()?;
     Ok(rustix::stdio::dup2_stdout(File::options().write(true).open("/dev/null")?)?)

@@ -1,7 +1,7 @@
-//! Restores a batch on a new leader, from the state that was handed over and from the replicated log.
+//! Restores a batch on a new leader, from the state that was handed over and the replicated log.
 //!
-//! The result is what opening a local batch directory gives `titan resume`. Of the results in the log, only those that the
-//! manager needs are read: the unfinished ones, and those whose files are inputs of later jobs.
+//! Recovery produces the same state that `titan resume` gets from opening a local batch directory. It reads only those
+//! results from the log that the manager needs: unfinished results, and results whose files are inputs of later jobs.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
@@ -10,192 +10,212 @@ use std::time::Duration;
 
 use titan_collections::{SortedMap, SortedSet};
 use titan_config::cluster::{Cluster, Host, Reach, StateOptions};
-use titan_config::paths::FILES_OF_OTHERS;
-use titan_manager::journal::{Boot, Entry, Past};
+use titan_config::paths::MIRRORED_FILES_DIR;
+use titan_manager::journal::{BootId, JournalEntry, RecoveredState};
 use titan_proto::id::{AttemptId, BatchId, TaskId};
-use titan_raft::{Raft, Stored};
-use titan_spec::batch::{Batch, Printing, Rules, Values};
+use titan_raft::{Raft, StoredRecord};
+use titan_spec::batch::{Batch, BatchSettings, JobValues, OutputSettings};
 use titan_store::dir::BatchDir;
-use titan_store::journal::Journal;
-use titan_store::specification::Specification;
+use titan_store::journal::BatchJournal;
+use titan_store::specification::BatchSpecification;
 use titan_store::spool::Spool;
 use titan_store::{specification, view};
 
 use super::replicated_log::MAX_BODY_BYTES;
-use super::{Daemon, additions};
+use super::{Daemon, added_daemons};
 use crate::daemon_hosts::login_nodes;
 use crate::membership::Membership;
-use crate::record::{Record, ended_attempt};
-use crate::transfer::{self, PARTIAL_RESULTS};
+use crate::record::{RecordHeader, finished_attempt};
+use crate::transfer::{self, PARTIAL_RESULTS_DIR};
 
-/// How long a detached batch waits when no host is up. Its user may be away for weeks.
-const WAIT_FOR_HOSTS: Duration = Duration::from_secs(30 * 24 * 3600);
-const READ_BYTES: usize = 4 << 20;
-/// Number of bytes of handed-over results that are committed together.
-const COMMIT_BYTES: usize = 16 << 20;
+/// How long a detached batch waits while no host is up. This is long because the user may be away for weeks.
+const HOST_WAIT_TIMEOUT: Duration = Duration::from_secs(30 * 24 * 3600);
+const MAX_READ_BYTES: usize = 4 << 20;
+/// Maximum number of bytes of a handed-over result that are written to the log in one commit.
+const MAX_COMMIT_BYTES: usize = 16 << 20;
 
-pub(super) struct Recovered {
+pub(super) struct RecoveredBatch {
     pub(super) batch: Batch,
     pub(super) directory: BatchDir,
-    pub(super) past: Past,
+    pub(super) state: RecoveredState,
 }
 
-/// Passes every committed entry of the batch to `take`. Returns the length of each result whose attempt has not ended.
-pub(super) fn replay(base: &Path, raft: &Raft, mut take: impl FnMut(Entry)) -> io::Result<SortedMap<AttemptId, u64>> {
-    view::read(base, &mut take).map_err(io::Error::other)?;
-    let mut unfinished = SortedMap::new();
-    each_record(raft, |stored| {
-        match Record::decode(&stored.header)? {
-            Record::Empty => {}
-            Record::Output { attempt, offset } => {
-                let length = unfinished.entry(attempt).or_default();
-                *length = (offset + stored.body_len() as u64).max(*length);
+/// Passes every committed journal entry of the batch to `on_entry`. Returns the number of result bytes logged for each
+/// unfinished attempt.
+pub(super) fn replay(
+    base_dir: &Path,
+    raft: &Raft,
+    mut on_entry: impl FnMut(JournalEntry),
+) -> io::Result<SortedMap<AttemptId, u64>> {
+    view::read_journal(base_dir, &mut on_entry).map_err(io::Error::other)?;
+    let mut unfinished_lengths = SortedMap::new();
+    for_each_record(raft, |record| {
+        match RecordHeader::decode(&record.header)? {
+            RecordHeader::Empty => {}
+            RecordHeader::Output { attempt, offset } => {
+                let length = unfinished_lengths.entry(attempt).or_default();
+                *length = (offset + record.body_len() as u64).max(*length);
             }
-            Record::Entries(entries) => {
+            RecordHeader::Entries(entries) => {
                 for entry in entries {
-                    ended_attempt(&entry).and_then(|attempt| unfinished.remove(&attempt));
-                    take(entry);
+                    finished_attempt(&entry).and_then(|attempt| unfinished_lengths.remove(&attempt));
+                    on_entry(entry);
                 }
             }
         }
         Ok(())
     })?;
-    Ok(unfinished)
+    Ok(unfinished_lengths)
 }
 
-fn each_record(raft: &Raft, mut take: impl FnMut(Stored) -> io::Result<()>) -> io::Result<()> {
+fn for_each_record(raft: &Raft, mut on_record: impl FnMut(StoredRecord) -> io::Result<()>) -> io::Result<()> {
     let mut position = 0;
     loop {
-        let records = raft.read(position, READ_BYTES)?;
+        let records = raft.read(position, MAX_READ_BYTES)?;
         if records.is_empty() {
             return Ok(());
         }
         position += records.len() as u64;
-        records.into_iter().try_for_each(&mut take)?;
+        records.into_iter().try_for_each(&mut on_record)?;
     }
 }
 
-pub(super) fn read_specification(base: &Path) -> io::Result<Specification> {
-    Specification::of_bytes(&fs::read(base.join(specification::FILE))?).ok_or_else(incompatible)
+pub(super) fn read_specification(base_dir: &Path) -> io::Result<BatchSpecification> {
+    BatchSpecification::from_bytes(&fs::read(base_dir.join(specification::SPECIFICATION_FILE))?)
+        .ok_or_else(incompatible_version_error)
 }
 
-pub(super) fn read_format(base: &Path) -> io::Result<u8> {
-    specification::format_of(&fs::read(base.join(specification::FILE))?).ok_or_else(incompatible)
+pub(super) fn read_format(base_dir: &Path) -> io::Result<u8> {
+    specification::parse_format(&fs::read(base_dir.join(specification::SPECIFICATION_FILE))?)
+        .ok_or_else(incompatible_version_error)
 }
 
-fn incompatible() -> io::Error {
+fn incompatible_version_error() -> io::Error {
     io::Error::other("the batch was started by an incompatible version of Titan")
 }
 
-/// Returns `None` if the batch has finished.
+/// Rebuilds the batch in `work_dir`. Returns `None` if the batch has already finished.
 pub(super) async fn recover(
     daemon: &Daemon,
     raft: &Raft,
-    journal: &Journal,
-    work: &Path,
-) -> io::Result<Option<Recovered>> {
-    let base = daemon.directory.base();
-    let mut past = Past::default();
-    let mut unfinished = replay(&base, raft, |entry| past.add(entry, true))?;
-    additions::restore(daemon, &past.added_hosts)?;
+    journal: &BatchJournal,
+    work_dir: &Path,
+) -> io::Result<Option<RecoveredBatch>> {
+    let base_dir = daemon.directory.base_dir();
+    let mut state = RecoveredState::default();
+    let mut unfinished_lengths = replay(&base_dir, raft, |entry| state.add(entry, true))?;
+    added_daemons::restore_membership(daemon, &state.added_hosts)?;
     let membership = daemon.membership()?;
-    if past.ended.is_some_and(|ended| ended.is_final) {
+    if state.exit.is_some_and(|exit| exit.is_final) {
         return Ok(None);
     }
-    // The first leader that gets as far as starting a manager has committed these.
-    if past.boot != Boot::Replicated {
-        for (attempt, path) in partial_results(&base)? {
-            let logged = unfinished.entry(attempt).or_default();
-            log_rest(journal, attempt, &path, logged).await?;
+    // Append the handed-over partial results to the log. Once any leader has started a manager, they are already
+    // committed.
+    if state.boot != BootId::Replicated {
+        for (attempt, path) in list_partial_results(&base_dir)? {
+            let logged_bytes = unfinished_lengths.entry(attempt).or_default();
+            log_remaining_bytes(journal, attempt, &path, logged_bytes).await?;
         }
     }
 
-    let Specification { secret, mut batch, .. } = read_specification(&base)?;
-    batch.apply_updates(&past);
-    // Delivery is the download's business, so only results that later jobs need still count as undelivered.
-    let feeding = batch.jobs_feeding_others();
-    let needed: SortedSet<TaskId> = past.completed().filter(|task| feeding.contains(&task.job)).collect();
-    for task in past.untold().filter(|task| !needed.contains(task)).collect::<Vec<_>>() {
-        past.add(Entry::Told { task }, true);
+    let BatchSpecification { secret, mut batch, .. } = read_specification(&base_dir)?;
+    batch.apply_updates(&state);
+    // The download delivers results to the user, so mark tasks as reported unless later jobs need their results.
+    let upstream_jobs = batch.jobs_with_consumed_outputs();
+    let needed_tasks: SortedSet<TaskId> =
+        state.unreported_completions().filter(|task| upstream_jobs.contains(&task.job)).collect();
+    for task in state.unreported_tasks().filter(|task| !needed_tasks.contains(task)).collect::<Vec<_>>() {
+        state.add(JournalEntry::TaskReported { task }, true);
     }
 
-    let id = BatchId::parse(&membership.batch).ok_or_else(|| io::Error::other("invalid batch ID"))?;
-    let directory = BatchDir::scratch(&daemon.system, id, work, secret, journal.clone())?;
-    transfer::link_tree(&base, work)?;
-    let results: SortedMap<AttemptId, TaskId> =
-        past.holders().filter(|(task, _)| !past.is_told(*task)).map(|(task, attempt)| (attempt, task)).collect();
-    restore_results(raft, &directory.spool(), &results, &unfinished)?;
-    Ok(Some(Recovered { batch: relocate(batch, &membership, work), directory, past }))
+    let id = BatchId::parse(&membership.batch_id).ok_or_else(|| io::Error::other("invalid batch ID"))?;
+    let directory = BatchDir::create_scratch(&daemon.system, id, work_dir, secret, journal.clone())?;
+    transfer::link_tree(&base_dir, work_dir)?;
+    let tasks_by_attempt: SortedMap<AttemptId, TaskId> = state
+        .result_attempts()
+        .filter(|(task, _)| !state.is_reported(*task))
+        .map(|(task, attempt)| (attempt, task))
+        .collect();
+    restore_results(raft, &directory.spool(), &tasks_by_attempt, &unfinished_lengths)?;
+    Ok(Some(RecoveredBatch { batch: relocate_batch(batch, &membership, work_dir), directory, state }))
 }
 
-/// Lists the results that the previous manager had received but not delivered when it handed the batch over.
-fn partial_results(base: &Path) -> io::Result<SortedMap<AttemptId, PathBuf>> {
+/// Lists the results that the previous manager had received but not delivered at the time of the handover.
+fn list_partial_results(base_dir: &Path) -> io::Result<SortedMap<AttemptId, PathBuf>> {
     let mut files = SortedMap::new();
-    for entry in fs::read_dir(base.join(PARTIAL_RESULTS))? {
+    for entry in fs::read_dir(base_dir.join(PARTIAL_RESULTS_DIR))? {
         let entry = entry?;
         files.extend(entry.file_name().to_str().and_then(AttemptId::parse).map(|attempt| (attempt, entry.path())));
     }
     Ok(files)
 }
 
-/// Commits the bytes of a file that the log lacks, since downloads read only the log.
-async fn log_rest(journal: &Journal, attempt: AttemptId, path: &Path, logged: &mut u64) -> io::Result<()> {
+/// Appends the bytes of a partial result after offset `logged_bytes` to the log. This is necessary because downloads
+/// read only the log.
+async fn log_remaining_bytes(
+    journal: &BatchJournal,
+    attempt: AttemptId,
+    path: &Path,
+    logged_bytes: &mut u64,
+) -> io::Result<()> {
     let mut file = File::open(path)?;
-    file.seek(SeekFrom::Start(*logged))?;
+    file.seek(SeekFrom::Start(*logged_bytes))?;
     loop {
         let mut bytes = Vec::with_capacity(MAX_BODY_BYTES);
-        if (&file).take(COMMIT_BYTES as u64).read_to_end(&mut bytes)? == 0 {
+        if (&file).take(MAX_COMMIT_BYTES as u64).read_to_end(&mut bytes)? == 0 {
             return Ok(());
         }
-        journal.append_output(attempt, *logged, &bytes);
+        journal.append_output(attempt, *logged_bytes, &bytes);
         journal.commit().await?;
-        *logged += bytes.len() as u64;
+        *logged_bytes += bytes.len() as u64;
     }
 }
 
-/// Writes the complete `results` of tasks, and the `unfinished` ones of attempts, to the spool.
+/// Copies results from the log to the spool: the complete results in `tasks_by_attempt`, and the partial results in
+/// `unfinished_lengths`.
 fn restore_results(
     raft: &Raft,
     spool: &Spool,
-    results: &SortedMap<AttemptId, TaskId>,
-    unfinished: &SortedMap<AttemptId, u64>,
+    tasks_by_attempt: &SortedMap<AttemptId, TaskId>,
+    unfinished_lengths: &SortedMap<AttemptId, u64>,
 ) -> io::Result<()> {
     let mut writer = spool.writer(u64::MAX, usize::MAX);
-    each_record(raft, |stored| {
-        if Record::is_output(&stored.header)
-            && let Record::Output { attempt, offset } = Record::decode(&stored.header)?
-            && (results.contains_key(&attempt) || unfinished.contains_key(&attempt))
+    for_each_record(raft, |record| {
+        if RecordHeader::is_output(&record.header)
+            && let RecordHeader::Output { attempt, offset } = RecordHeader::decode(&record.header)?
+            && (tasks_by_attempt.contains_key(&attempt) || unfinished_lengths.contains_key(&attempt))
         {
-            writer.add_part(attempt, offset, &stored.body()?)?;
+            writer.append_at(attempt, offset, &record.body()?)?;
         }
         Ok(())
     })?;
-    for (attempt, task) in results {
-        if writer.end(*attempt)? {
-            spool.keep(*attempt, *task)?;
+    for (attempt, task) in tasks_by_attempt {
+        if writer.finish_unchecked(*attempt)? {
+            spool.assign(*attempt, *task)?;
         }
     }
     writer.persist()
 }
 
-/// Adapts a batch to this host: it reaches hosts through their daemons, and has copies of the input files.
-fn relocate(batch: Batch, membership: &Membership, work: &Path) -> Batch {
-    let copy_of = |path: &Path| work.join(FILES_OF_OTHERS).join(path.strip_prefix("/").unwrap_or(path));
-    let logins = login_nodes(&batch.cluster);
-    let reach = |host: Host| match logins.get(&host.name) {
-        Some(login) => membership.id_of_host(&login.name).map(|_| Host { agent: None, ..host }),
-        None => Some(Host { reach: Reach::Deputy(membership.id_of_host(&host.name)?), agent: None, ..host }),
+/// Adapts a batch to run on this host: hosts are reached through their daemons, and paths point to the uploaded copies
+/// of the input files.
+fn relocate_batch(batch: Batch, membership: &Membership, work_dir: &Path) -> Batch {
+    let mirrored_path = |path: &Path| work_dir.join(MIRRORED_FILES_DIR).join(path.strip_prefix("/").unwrap_or(path));
+    let login_nodes_by_host = login_nodes(&batch.cluster);
+    let relocate_host = |host: Host| match login_nodes_by_host.get(&host.name) {
+        Some(login) => membership.id_for_host(&login.name).map(|_| Host { agent: None, ..host }),
+        None => Some(Host { reach: Reach::Deputy(membership.id_for_host(&host.name)?), agent: None, ..host }),
     };
-    let hosts = batch.cluster.hosts.into_iter().filter_map(reach).collect();
+    let hosts = batch.cluster.hosts.into_iter().filter_map(relocate_host).collect();
     let cluster = Cluster { hosts, state: StateOptions::default(), ..batch.cluster };
     let mut jobs = batch.jobs;
-    // The log has all values.
-    for job in jobs.iter_mut().filter(|job| matches!(job.values, Values::Lists(_))) {
-        job.values = Values::Given;
+    // The log already contains all parameter values, so the original lists are not needed.
+    for job in jobs.iter_mut().filter(|job| matches!(job.values, JobValues::Lists(_))) {
+        job.values = JobValues::Dynamic;
     }
-    let folder = copy_of(&batch.folder);
-    let root = copy_of(&batch.root);
-    let rules = Rules { wait_for_hosts: Some(WAIT_FOR_HOSTS), reuses: false, ..batch.rules };
-    let printing = Printing { on_finish: batch.printing.on_finish, ..Printing::default() };
-    Batch { folder, root, cluster, jobs, rules, printing, ..batch }
+    let working_dir = mirrored_path(&batch.working_dir);
+    let root = mirrored_path(&batch.root);
+    let settings = BatchSettings { wait_for_hosts: Some(HOST_WAIT_TIMEOUT), reuse_results: false, ..batch.settings };
+    let output = OutputSettings { on_finish: batch.output.on_finish, ..OutputSettings::default() };
+    Batch { working_dir, root, cluster, jobs, settings, output, ..batch }
 }

@@ -1,4 +1,4 @@
-//! Answers the calls on one connection.
+//! Authorizes and handles the calls on one connection to a daemon.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -7,57 +7,62 @@ use std::{fs, io};
 
 use serde::Serialize;
 use titan_platform::sync::lock;
-use titan_raft::Stream;
-use titan_store::request::{Action, Request};
-use titan_store::view::History;
-use titan_store::{disk, journal, make_folders, specification};
+use titan_raft::BoxedStream;
+use titan_store::request::{BatchRequest, ControlAction};
+use titan_store::view::JournalSummary;
+use titan_store::{create_private_dir_all, disk, journal, specification};
 use tokio::io::AsyncReadExt;
 use tokio::time::sleep;
 
 use super::{Daemon, checkpoints, follow, leader, recovery};
 use crate::connection::{self, REPLY_TIMEOUT};
 use crate::membership::{Membership, NodeId};
-use crate::protocol::{AgentStart, Call, Outcome, ReplicaStatus, Reply, Upload};
-use crate::transfer::{self, Source};
+use crate::protocol::{AgentLaunchSpec, DaemonCall, DaemonReply, ReplicaStatus, RequestOutcome, UploadStatus};
+use crate::transfer::{self, UploadEntry};
 use crate::{diagnostics, wire};
 
-/// Maximum silence of a client. A machine that has lost power does not close its connections.
+/// Idle timeout of a client connection. It is needed because a machine that loses power does not close its connections.
 const CLIENT_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time in which the leader must answer a follower that asks for its status.
+/// Timeout for a status query that a follower forwards to the leader.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Caller {
-    /// The daemon's own user.
+    /// The user who owns the daemon.
     Client,
     /// Another daemon of the batch.
     Peer(NodeId),
 }
 
-pub(super) async fn serve(daemon: Arc<Daemon>, caller: Caller, stream: Stream) {
-    if let Err(error) = answer_calls(&daemon, caller, stream).await {
+pub(super) async fn serve(daemon: Arc<Daemon>, caller: Caller, stream: BoxedStream) {
+    if let Err(error) = handle_calls(&daemon, caller, stream).await {
         tracing::trace!(?caller, %error, "a connection has closed");
     }
 }
 
-fn is_authorized(daemon: &Daemon, caller: Caller, call: &Call) -> bool {
+fn is_authorized(daemon: &Daemon, caller: Caller, call: &DaemonCall) -> bool {
     match (caller, call) {
-        (_, Call::Ping) => true,
-        (Caller::Client, Call::Agent(_) | Call::Raft) => false,
+        (_, DaemonCall::Ping) => true,
+        (Caller::Client, DaemonCall::Agent(_) | DaemonCall::Raft) => false,
         (Caller::Client, _) => true,
         (
             Caller::Peer(id),
-            Call::Upload | Call::Describe | Call::Request(_) | Call::Remove | Call::Agent(_) | Call::Raft,
+            DaemonCall::Upload
+            | DaemonCall::Describe
+            | DaemonCall::Request(_)
+            | DaemonCall::Remove
+            | DaemonCall::Agent(_)
+            | DaemonCall::Raft,
         ) => daemon.membership().is_ok_and(|membership| membership.is_replica(id)),
         (Caller::Peer(_), _) => false,
     }
 }
 
-async fn answer_calls(daemon: &Arc<Daemon>, caller: Caller, mut stream: Stream) -> io::Result<()> {
-    let contact = daemon.callers.subscribe();
-    let stream_timeout = if caller == Caller::Client { CLIENT_IDLE_TIMEOUT } else { REPLY_TIMEOUT };
+async fn handle_calls(daemon: &Arc<Daemon>, caller: Caller, mut stream: BoxedStream) -> io::Result<()> {
+    let connection_guard = daemon.active_connections.subscribe();
+    let idle_timeout = if caller == Caller::Client { CLIENT_IDLE_TIMEOUT } else { REPLY_TIMEOUT };
     loop {
-        let call: Call = wire::receive(&mut stream, stream_timeout).await?;
+        let call: DaemonCall = wire::receive(&mut stream, idle_timeout).await?;
         if !is_authorized(daemon, caller, &call) {
             return reply::<()>(
                 &mut stream,
@@ -65,183 +70,209 @@ async fn answer_calls(daemon: &Arc<Daemon>, caller: Caller, mut stream: Stream) 
             )
             .await;
         }
-        let to = &mut stream;
+        let connection = &mut stream;
         match call {
-            Call::Listen { ports } => reply(to, daemon.platform.listen(ports).await).await?,
-            Call::Configure(membership) => reply(to, daemon.configure(*membership)).await?,
-            Call::Probe => reply(to, daemon.call_all(&Call::Ping).await).await?,
-            Call::Upload => upload(daemon, caller, to).await?,
-            Call::Stage => reply(to, daemon.membership().and_then(|it| daemon.directory.stage(&it))).await?,
-            Call::Start => reply(to, daemon.start()).await?,
-            Call::Describe => reply(to, describe(daemon, caller).await).await?,
-            Call::Summarize => reply(to, summarize(daemon).await).await?,
-            Call::Request(request) => {
-                let outcome = forward(daemon, caller, request, to).await;
-                reply(to, outcome).await?;
+            DaemonCall::Listen { ports } => reply(connection, daemon.network.listen(ports).await).await?,
+            DaemonCall::Configure(membership) => reply(connection, daemon.configure(*membership)).await?,
+            DaemonCall::Probe => reply(connection, daemon.call_all(&DaemonCall::Ping).await).await?,
+            DaemonCall::Upload => receive_upload(daemon, caller, connection).await?,
+            DaemonCall::Stage => {
+                reply(connection, daemon.membership().and_then(|membership| daemon.directory.stage(&membership)))
+                    .await?;
             }
-            Call::Follow { from } => return follow::stream(daemon, from, stream).await,
-            Call::Origin => origin(daemon, to).await?,
-            Call::Diagnostics => reply(to, Ok(diagnostics::read(daemon.directory.path()))).await?,
-            Call::Remove => {
+            DaemonCall::Start => reply(connection, daemon.start()).await?,
+            DaemonCall::Describe => reply(connection, replica_status(daemon, caller).await).await?,
+            DaemonCall::Summarize => reply(connection, summarize(daemon).await).await?,
+            DaemonCall::Request(request) => {
+                let outcome = route_request(daemon, caller, request, connection).await;
+                reply(connection, outcome).await?;
+            }
+            DaemonCall::Follow { from } => return follow::stream(daemon, from, stream).await,
+            DaemonCall::InitialState => send_initial_state(daemon, connection).await?,
+            DaemonCall::Diagnostics => reply(connection, Ok(diagnostics::read_log(daemon.directory.path()))).await?,
+            DaemonCall::Remove => {
                 daemon.remove();
-                reply(to, Ok(())).await?;
+                reply(connection, Ok(())).await?;
             }
-            Call::RemoveAll => reply(to, daemon.remove_all().await).await?,
-            Call::Agent(start) => return relay_to_agent(daemon, start, stream).await,
-            Call::Raft => {
-                // Only a started replica speaks Raft, so the handover is committed.
+            DaemonCall::RemoveAll => reply(connection, daemon.remove_all().await).await?,
+            DaemonCall::Agent(spec) => return relay_to_agent(daemon, spec, stream).await,
+            DaemonCall::Raft => {
+                // Only a started replica opens a Raft connection, so the handover must have been committed.
                 daemon.start()?;
-                drop(contact);
+                drop(connection_guard);
                 let Caller::Peer(id) = caller else { return Ok(()) };
                 return daemon.raft()?.serve(id, stream).await;
             }
-            Call::Ping => reply(to, Ok(())).await?,
-            Call::KeepAlive => {}
-            Call::Members => {
-                reply(to, daemon.membership().map(|it| Membership { key: Vec::new(), ..Membership::clone(&it) }))
-                    .await?;
+            DaemonCall::Ping => reply(connection, Ok(())).await?,
+            DaemonCall::KeepAlive => {}
+            DaemonCall::Membership => {
+                reply(
+                    connection,
+                    daemon
+                        .membership()
+                        .map(|membership| Membership { private_key: Vec::new(), ..Membership::clone(&membership) }),
+                )
+                .await?;
             }
-            Call::Checkpoints => transfer::send(to, &checkpoints::list(&daemon.directory.base())).await?,
+            DaemonCall::Checkpoints => {
+                transfer::send(connection, &checkpoints::list_checkpoints(&daemon.directory.base_dir())).await?;
+            }
         }
     }
 }
 
-async fn reply<T: Serialize>(to: &mut Stream, result: io::Result<T>) -> io::Result<()> {
-    let reply: Reply<T> = result.map_err(|error| error.to_string());
-    wire::send(to, &reply).await
+async fn reply<T: Serialize>(stream: &mut BoxedStream, result: io::Result<T>) -> io::Result<()> {
+    let reply: DaemonReply<T> = result.map_err(|error| error.to_string());
+    wire::send(stream, &reply).await
 }
 
-/// Returns the leader, if it is another replica and a client is asking. Calls are forwarded only once.
-fn other_leader(daemon: &Daemon, caller: Caller) -> io::Result<Option<NodeId>> {
+/// Returns the leader to forward a call to, if the leader is another replica. Calls from peers are never forwarded, so
+/// that each call is forwarded at most once.
+fn forwarding_target(daemon: &Daemon, caller: Caller) -> io::Result<Option<NodeId>> {
     let id = daemon.membership()?.id;
-    let leader = daemon.raft()?.state().borrow().leader;
+    let leader = daemon.raft()?.status().borrow().leader;
     Ok(leader.filter(|leader| *leader != id && caller == Caller::Client))
 }
 
-pub(super) async fn describe(daemon: &Daemon, caller: Caller) -> io::Result<ReplicaStatus> {
-    let live = match other_leader(daemon, caller)? {
+pub(super) async fn replica_status(daemon: &Daemon, caller: Caller) -> io::Result<ReplicaStatus> {
+    let progress_json = match forwarding_target(daemon, caller)? {
         Some(leader) => {
             let status =
-                wire::within(FORWARD_TIMEOUT, daemon.call_peer::<ReplicaStatus>(leader, &Call::Describe)).await;
-            status.ok().and_then(|status| status.live)
+                wire::with_timeout(FORWARD_TIMEOUT, daemon.call_peer::<ReplicaStatus>(leader, &DaemonCall::Describe))
+                    .await;
+            status.ok().and_then(|status| status.progress_json)
         }
-        None => lock(&daemon.leading).as_ref().and_then(|leading| serde_json::to_vec(leading.live.as_ref()?).ok()),
+        None => lock(&daemon.leader_context)
+            .as_ref()
+            .and_then(|context| serde_json::to_vec(context.progress.as_ref()?).ok()),
     };
     let membership = daemon.membership()?;
-    let state = daemon.raft()?.state().borrow().clone();
-    let hosts = |ids: &[NodeId]| ids.iter().map(|id| membership.host(*id)).collect();
+    let raft_status = daemon.raft()?.status().borrow().clone();
+    let host_names = |ids: &[NodeId]| ids.iter().map(|id| membership.host_name(*id)).collect();
     Ok(ReplicaStatus {
-        host: membership.host(membership.id),
-        replicas: hosts(&membership.replicas),
-        leader: state.leader.map(|id| membership.host(id)),
-        committed: state.committed,
-        error: state.error,
-        unreachable: hosts(&state.unreachable),
-        live,
+        host: membership.host_name(membership.id),
+        replicas: host_names(&membership.replicas),
+        leader: raft_status.leader.map(|id| membership.host_name(id)),
+        committed_records: raft_status.committed,
+        error: raft_status.error,
+        unreachable_replicas: host_names(&raft_status.unreachable_peers),
+        progress_json,
     })
 }
 
 async fn summarize(daemon: &Daemon) -> io::Result<Vec<u8>> {
-    let base = daemon.directory.base();
+    let base_dir = daemon.directory.base_dir();
     let raft = daemon.raft()?;
-    let summarize = move || {
-        let mut history = History::default();
-        recovery::replay(&base, &raft, |entry| history.add(entry))?;
-        Ok(serde_json::to_vec(&history.status())?)
+    let compute_summary = move || {
+        let mut summary = JournalSummary::default();
+        recovery::replay(&base_dir, &raft, |entry| summary.add(entry))?;
+        Ok(serde_json::to_vec(&summary.status())?)
     };
-    daemon.unblock(summarize).await
+    daemon.run_blocking(compute_summary).await
 }
 
-async fn forward(daemon: &Daemon, caller: Caller, request: Vec<u8>, from: &mut Stream) -> io::Result<Outcome> {
-    if let Some(leader) = other_leader(daemon, caller)? {
-        let outcome = unless_withdrawn(from, daemon.call_peer(leader, &Call::Request(request))).await?;
-        return Ok(outcome.unwrap_or(Outcome::NoLeader));
+async fn route_request(
+    daemon: &Daemon,
+    caller: Caller,
+    request: Vec<u8>,
+    stream: &mut BoxedStream,
+) -> io::Result<RequestOutcome> {
+    if let Some(leader) = forwarding_target(daemon, caller)? {
+        let outcome = unless_withdrawn(stream, daemon.call_peer(leader, &DaemonCall::Request(request))).await?;
+        return Ok(outcome.unwrap_or(RequestOutcome::NoLeader));
     }
     match serde_json::from_slice(&request)? {
-        // This changes the membership before it reaches the manager, so it must not be dropped halfway.
-        request @ Request::Control { action: Action::AddHost { .. }, .. } => {
-            unless_withdrawn(from, async {}).await?;
-            leader::handle(daemon, request).await
+        // Adding a host changes the membership before the request reaches the manager, so it must not be cancelled
+        // halfway. Check for withdrawal only once, up front.
+        request @ BatchRequest::Control { action: ControlAction::AddHost { .. }, .. } => {
+            unless_withdrawn(stream, async {}).await?;
+            leader::handle_request(daemon, request).await
         }
-        request => unless_withdrawn(from, leader::handle(daemon, request)).await?,
+        request => unless_withdrawn(stream, leader::handle_request(daemon, request)).await?,
     }
 }
 
-/// A caller sends nothing while it waits for a response, and withdraws its request by closing the connection.
-async fn unless_withdrawn<T>(caller: &mut Stream, handling: impl Future<Output = T>) -> io::Result<T> {
+/// Runs `handler`, and cancels it if the caller withdraws the request by closing the connection.
+///
+/// A caller sends nothing while it waits for a response, so any completed read indicates a withdrawal.
+async fn unless_withdrawn<T>(stream: &mut BoxedStream, handler: impl Future<Output = T>) -> io::Result<T> {
     tokio::select! {
         biased;
-        _ = caller.read_u8() => Err(io::Error::other("the request was withdrawn")),
-        outcome = handling => Ok(outcome),
+        _ = stream.read_u8() => Err(io::Error::other("the request was withdrawn")),
+        output = handler => Ok(output),
     }
 }
 
-async fn origin(daemon: &Daemon, to: &mut Stream) -> io::Result<()> {
-    let read = |name: &str| fs::read(daemon.directory.base().join(name));
-    let files = daemon.raft().and_then(|_| Ok([read(specification::FILE)?, read(journal::FILE)?]));
+async fn send_initial_state(daemon: &Daemon, stream: &mut BoxedStream) -> io::Result<()> {
+    let read = |name: &str| fs::read(daemon.directory.base_dir().join(name));
+    let files =
+        daemon.raft().and_then(|_| Ok([read(specification::SPECIFICATION_FILE)?, read(journal::JOURNAL_FILE)?]));
     let files = match files {
         Ok(files) => files,
-        Err(error) => return reply::<String>(to, Err(error)).await,
+        Err(error) => return reply::<String>(stream, Err(error)).await,
     };
-    reply(to, daemon.membership().map(|membership| membership.batch.clone())).await?;
+    reply(stream, daemon.membership().map(|membership| membership.batch_id.clone())).await?;
     for bytes in &files {
-        wire::send_long(to, bytes).await?;
+        wire::send_chunked(stream, bytes).await?;
     }
     Ok(())
 }
 
-async fn upload(daemon: &Daemon, caller: Caller, stream: &mut Stream) -> io::Result<()> {
-    let _uploading = daemon.uploading.lock().await;
-    let incoming = daemon.directory.incoming();
-    let _ = fs::remove_dir_all(&incoming);
-    let received = transfer::receive(stream, &incoming).await?;
-    let mut storing = std::pin::pin!(async {
-        received?;
+async fn receive_upload(daemon: &Daemon, caller: Caller, stream: &mut BoxedStream) -> io::Result<()> {
+    let _guard = daemon.upload_lock.lock().await;
+    let incoming_dir = daemon.directory.incoming_dir();
+    let _ = fs::remove_dir_all(&incoming_dir);
+    let receive_result = transfer::receive(stream, &incoming_dir).await?;
+    let mut store = std::pin::pin!(async {
+        receive_result?;
         if caller == Caller::Client {
-            copy_to_replicas(daemon, &incoming).await?;
+            copy_to_replicas(daemon, &incoming_dir).await?;
         }
-        let (incoming, base) = (incoming.clone(), daemon.directory.base());
-        daemon.unblock(move || install(&incoming, &base)).await
+        let incoming_dir = incoming_dir.clone();
+        let base_dir = daemon.directory.base_dir();
+        daemon.run_blocking(move || install_upload(&incoming_dir, &base_dir)).await
     });
-    let stored = loop {
+    let result = loop {
         tokio::select! {
-            stored = &mut storing => break stored,
-            () = sleep(REPLY_TIMEOUT / 4) => reply(stream, Ok(Upload::InProgress)).await?,
+            result = &mut store => break result,
+            () = sleep(REPLY_TIMEOUT / 4) => reply(stream, Ok(UploadStatus::InProgress)).await?,
         }
     };
-    let _ = fs::remove_dir_all(&incoming);
-    reply(stream, stored.map(|()| Upload::Done)).await
+    let _ = fs::remove_dir_all(&incoming_dir);
+    reply(stream, result.map(|()| UploadStatus::Done)).await
 }
 
-/// Any replica may become the leader, so each one needs all files.
-async fn copy_to_replicas(daemon: &Daemon, incoming: &Path) -> io::Result<()> {
+/// Copies an upload to all other replicas. Each replica needs every file, because any of them may become the leader.
+async fn copy_to_replicas(daemon: &Daemon, incoming_dir: &Path) -> io::Result<()> {
     let membership = daemon.membership()?;
-    let sources = Source::below(incoming, Path::new(""))?;
+    let entries = UploadEntry::list_tree(incoming_dir, Path::new(""))?;
     for &id in membership.replicas.iter().filter(|id| **id != membership.id) {
-        let copied = async { connection::upload(&mut daemon.platform.connect(id).await?, &sources).await };
-        let cannot = |error| format!("cannot copy files to the manager replica on {}: {error}", membership.host(id));
-        copied.await.map_err(|error| io::Error::other(cannot(error)))?;
+        let copy = async { connection::upload(&mut daemon.network.connect(id).await?, &entries).await };
+        let format_error =
+            |error| format!("cannot copy files to the manager replica on {}: {error}", membership.host_name(id));
+        copy.await.map_err(|error| io::Error::other(format_error(error)))?;
     }
     Ok(())
 }
 
-/// Moves an upload into place, durably.
-fn install(incoming: &Path, base: &Path) -> io::Result<()> {
-    make_folders(base)?;
-    let changed: Vec<PathBuf> = transfer::link_tree(incoming, base)?;
-    disk::sync_files(changed.iter().filter(|path| !path.is_symlink()))?;
-    disk::sync_folders_of(&changed)
+/// Links the uploaded files into `base_dir`, and syncs them to disk.
+fn install_upload(incoming_dir: &Path, base_dir: &Path) -> io::Result<()> {
+    create_private_dir_all(base_dir)?;
+    let changed_paths: Vec<PathBuf> = transfer::link_tree(incoming_dir, base_dir)?;
+    disk::sync_files(changed_paths.iter().filter(|path| !path.is_symlink()))?;
+    disk::sync_parent_dirs(&changed_paths)
 }
 
-async fn relay_to_agent(daemon: &Daemon, start: AgentStart, leader: Stream) -> io::Result<()> {
-    // Only a leader asks for an agent, so the handover is committed.
+async fn relay_to_agent(daemon: &Daemon, spec: AgentLaunchSpec, leader: BoxedStream) -> io::Result<()> {
+    // Only a leader connects to an agent, so the handover must have been committed.
     daemon.start()?;
-    let (mut from_agent, mut to_agent) = tokio::io::split(daemon.platform.open_agent(start).await?);
+    let (mut from_agent, mut to_agent) = tokio::io::split(daemon.network.open_agent(spec).await?);
     let (mut from_leader, mut to_leader) = tokio::io::split(leader);
-    // Neither side needs a timeout: the agent closes this connection when it gets a newer one, or when its lease expires.
+    // Neither direction needs a timeout: the agent closes this connection when it receives a newer one, or when its
+    // lease expires.
     tokio::select! {
-        copied = tokio::io::copy(&mut from_leader, &mut to_agent) => copied.map(drop),
-        copied = tokio::io::copy(&mut from_agent, &mut to_leader) => copied.map(drop),
+        result = tokio::io::copy(&mut from_leader, &mut to_agent) => result.map(drop),
+        result = tokio::io::copy(&mut from_agent, &mut to_leader) => result.map(drop),
     }
 }
 

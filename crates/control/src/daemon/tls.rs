@@ -7,33 +7,33 @@ use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
-use titan_raft::{Duplex, Stream};
+use titan_raft::{BoxedStream, Duplex};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::certificates::server_name;
 use crate::membership::{Membership, NodeId};
 
-/// One daemon's end of its connections.
-pub(crate) struct Tls {
+/// One daemon's TLS configuration, for both incoming and outgoing connections.
+pub(crate) struct TlsEndpoint {
     pub(crate) membership: Membership,
     acceptor: TlsAcceptor,
     connector: TlsConnector,
 }
 
-impl Tls {
+impl TlsEndpoint {
     pub(crate) fn new(membership: Membership) -> io::Result<Self> {
         #[expect(deprecated, reason = "the provider with post-quantum key exchange takes minutes to build")]
         let provider: Arc<CryptoProvider> = ring::default_provider().into();
         let mut roots = RootCertStore::empty();
-        let added = membership.nodes.iter().filter_map(|node| node.own_authority.as_ref());
-        for authority in [&membership.authority].into_iter().chain(added) {
+        let added_authorities = membership.nodes.iter().filter_map(|node| node.own_ca_certificate.as_ref());
+        for authority in [&membership.ca_certificate].into_iter().chain(added_authorities) {
             roots.add(CertificateDer::from(authority.clone())).map_err(io::Error::other)?;
         }
         let roots = Arc::new(roots);
         let node =
             membership.node(membership.id).ok_or_else(|| io::Error::other("this host is not part of the batch"))?;
         let chain = || vec![CertificateDer::from(node.certificate.clone())];
-        let key = || PrivatePkcs8KeyDer::from(membership.key.clone()).into();
+        let key = || PrivatePkcs8KeyDer::from(membership.private_key.clone()).into();
         let versions = &[&rustls::version::TLS13];
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider));
         let server = ServerConfig::builder_with_provider(Arc::clone(&provider))
@@ -51,17 +51,19 @@ impl Tls {
         Ok(Self { acceptor: Arc::new(server).into(), connector: Arc::new(client).into(), membership })
     }
 
-    /// Completes the handshake, and returns which daemon has connected.
-    pub(crate) async fn accept(&self, stream: impl Duplex + 'static) -> io::Result<(NodeId, Stream)> {
+    /// Performs the server side of the handshake. Returns the ID of the authenticated peer and the stream.
+    pub(crate) async fn accept(&self, stream: impl Duplex + 'static) -> io::Result<(NodeId, BoxedStream)> {
         let stream = self.acceptor.accept(stream).await?;
-        let presented = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        let peer_certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         let mut nodes = self.membership.ids().zip(&self.membership.nodes);
-        let peer = nodes.find(|(_, node)| presented.is_some_and(|presented| **presented == node.certificate[..]));
+        let peer = nodes.find(|(_, node)| {
+            peer_certificate.is_some_and(|peer_certificate| **peer_certificate == node.certificate[..])
+        });
         Ok((peer.ok_or(io::ErrorKind::PermissionDenied)?.0, Box::new(stream)))
     }
 
-    /// Completes the handshake with the daemon `id`, and refuses any other.
-    pub(crate) async fn connect(&self, stream: impl Duplex + 'static, id: NodeId) -> io::Result<Stream> {
+    /// Performs the client side of the handshake. Fails unless the server is daemon `id`.
+    pub(crate) async fn connect(&self, stream: impl Duplex + 'static, id: NodeId) -> io::Result<BoxedStream> {
         let name = ServerName::try_from(server_name(id)).map_err(io::Error::other)?;
         Ok(Box::new(self.connector.connect(name, stream).await?))
     }

@@ -1,134 +1,154 @@
-//! How the leader reaches agents: through the daemon on each host, and only while it holds the leader lease.
+//! The transport with which the leader reaches agents: through the daemon on each host, and only while it holds the
+//! leader lease.
 //!
-//! Every message renews an agent's lease, and the next leader reruns that agent's tasks once the lease has expired. So a
-//! deposed or suspended leader must fall silent, which is enforced here, at the last step before the network.
+//! Every message renews an agent's lease, and the next leader reruns the agent's tasks once it considers that lease
+//! expired. A deposed or suspended leader must therefore stop sending. This module enforces that rule immediately
+//! before each write to the network.
 
 use std::io;
 use std::sync::Arc;
 
-use titan_agent::serve::surroundings;
+use titan_agent::serve::host_environment;
 use titan_collections::SortedMap;
 use titan_config::Error;
 use titan_config::cluster::{Cluster, Host, SshOptions};
 use titan_launch::{
-    BoxFuture, LaunchError, LaunchStats, Launcher, Launching, Link, LinkGuard, Locale, StderrTail, Temporaries,
-    Transport, allocation,
+    AgentLink, BoxFuture, LaunchContext, LaunchError, LaunchStats, Launcher, LinkGuard, StderrTail, TaskLocale,
+    TempFileRegistry, Transport, allocation,
 };
-use titan_raft::{Leadership, Stream};
+use titan_raft::{BoxedStream, Leadership};
 use titan_store::system::boxed;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, duplex, empty, split};
 use tokio::task::JoinSet;
 
 use super::Daemon;
 use crate::daemon_hosts::login_nodes;
-use crate::protocol::{AgentStart, Call};
+use crate::protocol::{AgentLaunchSpec, DaemonCall};
 use crate::wire;
 
-/// Maximum number of bytes that wait for the lease.
+/// Size of the buffer in each direction. It bounds the outgoing data that is queued while waiting for the leader lease.
 const BUFFER_BYTES: usize = 256 << 10;
-const COPY_BYTES: usize = 64 << 10;
+const COPY_CHUNK_BYTES: usize = 64 << 10;
 
 #[derive(Clone)]
-pub(super) struct ThroughDaemons {
+pub(super) struct DaemonTransport {
     daemon: Arc<Daemon>,
     leadership: Leadership,
     login_nodes: Arc<SortedMap<String, Host>>,
 }
 
-impl ThroughDaemons {
+impl DaemonTransport {
     pub(super) fn new(daemon: &Arc<Daemon>, leadership: Leadership, cluster: &Cluster) -> Self {
         Self { daemon: Arc::clone(daemon), leadership, login_nodes: Arc::new(login_nodes(cluster)) }
     }
 
-    async fn open(&self, host: &str, start: AgentStart) -> io::Result<Stream> {
+    async fn open_agent(&self, host: &str, spec: AgentLaunchSpec) -> io::Result<BoxedStream> {
         let membership = self.daemon.membership()?;
-        let platform = &self.daemon.platform;
-        match membership.id_of_host(host).ok_or_else(|| io::Error::other("the host is not part of the batch"))? {
-            id if id == membership.id => platform.open_agent(start).await,
+        let network = &self.daemon.network;
+        match membership.id_for_host(host).ok_or_else(|| io::Error::other("the host is not part of the batch"))? {
+            id if id == membership.id => network.open_agent(spec).await,
             id => {
-                let mut stream = platform.connect(id).await?;
-                wire::send(&mut stream, &Call::Agent(start)).await?;
+                let mut stream = network.connect(id).await?;
+                wire::send(&mut stream, &DaemonCall::Agent(spec)).await?;
                 Ok(stream)
             }
         }
     }
 }
 
-impl Transport for ThroughDaemons {
-    fn launching(&self, cluster: &Cluster, name: &str, temporaries: Option<&Temporaries>) -> Result<Launching, Error> {
-        // Without hosts there is no guard, which would release the allocations that the next leader is to adopt.
-        let settings = Cluster { hosts: Vec::new(), ..cluster.clone() };
-        Ok(Launching { locale: Locale::inherited(), ..Launching::new(&settings, name, temporaries)? })
+impl Transport for DaemonTransport {
+    fn launch_context(
+        &self,
+        cluster: &Cluster,
+        name: &str,
+        temp_files: Option<&TempFileRegistry>,
+    ) -> Result<LaunchContext, Error> {
+        // Omit the hosts so that the context has no cleanup guard. A guard would release the allocations that the next
+        // leader must adopt.
+        let cluster_without_hosts = Cluster { hosts: Vec::new(), ..cluster.clone() };
+        Ok(LaunchContext {
+            locale: TaskLocale::inherited(),
+            ..LaunchContext::new(&cluster_without_hosts, name, temp_files)?
+        })
     }
 
     fn launcher(&self, host: &Host, _options: &SshOptions) -> Arc<dyn Launcher> {
-        let on = |host: &Host| Arc::new(AgentLauncher { daemons: self.clone(), host: host.clone() }) as _;
-        allocation::launcher_for(host, |_| on(&self.login_nodes[&host.name])).unwrap_or_else(|| on(host))
+        let launcher_on = |host: &Host| Arc::new(AgentLauncher { transport: self.clone(), host: host.clone() }) as _;
+        allocation::launcher_for(host, |_| launcher_on(&self.login_nodes[&host.name]))
+            .unwrap_or_else(|| launcher_on(host))
     }
 }
 
 struct AgentLauncher {
-    daemons: ThroughDaemons,
+    transport: DaemonTransport,
     host: Host,
 }
 
 impl Launcher for AgentLauncher {
-    fn launch<'a>(&'a self, launching: &'a Launching, meeting: &'a str) -> BoxFuture<'a, Result<Link, LaunchError>> {
+    fn launch<'a>(
+        &'a self,
+        launch_context: &'a LaunchContext,
+        socket_name: &'a str,
+    ) -> BoxFuture<'a, Result<AgentLink, LaunchError>> {
         Box::pin(async move {
             let Host { name, env, workdir, .. } = &self.host;
-            let locale =
-                launching.locale.as_ref().map(|locale| (surroundings::LOCALE.to_owned(), locale.lines_for(env)));
+            let locale = launch_context
+                .locale
+                .as_ref()
+                .map(|locale| (host_environment::LOCALE_VARIABLE.to_owned(), locale.encode_for_host(env)));
             let env = env.clone().into_iter().chain(locale).collect();
-            let start = AgentStart { meeting: meeting.to_owned(), env, workdir: workdir.clone() };
-            // A new connection displaces the one that the agent has, which may be the next leader's.
-            self.daemons.leadership.lease().await;
-            let agent = self.daemons.open(name, start).await.map_err(|error| LaunchError::no_daemon(&error))?;
+            let spec = AgentLaunchSpec { socket_name: socket_name.to_owned(), env, workdir: workdir.clone() };
+            // Connecting also requires the lease: a new connection replaces the agent's current one, which may belong
+            // to the next leader.
+            self.transport.leadership.wait_for_lease().await;
+            let agent =
+                self.transport.open_agent(name, spec).await.map_err(|error| LaunchError::daemon_unreachable(&error))?;
             let (mut from_agent, to_agent) = split(agent);
-            let (writer, unsent) = duplex(BUFFER_BYTES);
-            let (reader, mut received) = duplex(BUFFER_BYTES);
+            let (writer, outgoing) = duplex(BUFFER_BYTES);
+            let (reader, mut incoming) = duplex(BUFFER_BYTES);
             let mut relay = JoinSet::new();
-            let leadership = self.daemons.leadership.clone();
+            let leadership = self.transport.leadership.clone();
             relay.spawn(boxed(async move {
-                let sending = async {
-                    // What the agent has sent is still read after a write has failed.
-                    let _ = send_while_leading(unsent, to_agent, &leadership).await;
+                let send = async {
+                    // Keep reading the agent's remaining output after a write has failed.
+                    let _ = copy_while_holding_lease(outgoing, to_agent, &leadership).await;
                     std::future::pending::<()>().await;
                 };
                 tokio::select! {
-                    _ = tokio::io::copy(&mut from_agent, &mut received) => {}
-                    () = sending => {}
+                    _ = tokio::io::copy(&mut from_agent, &mut incoming) => {}
+                    () = send => {}
                 }
             }));
             let reader = Box::new(reader);
             let writer = Box::new(writer);
-            let guard = Box::new(Relay(relay));
-            Ok(Link { reader, writer, stderr: StderrTail::read(empty()), guard, stats: LaunchStats::default() })
+            let guard = Box::new(RelayGuard(relay));
+            Ok(AgentLink { reader, writer, stderr: StderrTail::capture(empty()), guard, stats: LaunchStats::default() })
         })
     }
 }
 
-async fn send_while_leading(
-    mut from: impl AsyncRead + Unpin,
-    mut to: impl AsyncWrite + Unpin,
+async fn copy_while_holding_lease(
+    mut reader: impl AsyncRead + Unpin,
+    mut writer: impl AsyncWrite + Unpin,
     leadership: &Leadership,
 ) -> io::Result<()> {
-    let mut buffer = vec![0; COPY_BYTES];
+    let mut buffer = vec![0; COPY_CHUNK_BYTES];
     loop {
-        let length = from.read(&mut buffer).await?;
+        let length = reader.read(&mut buffer).await?;
         if length == 0 {
-            return to.shutdown().await;
+            return writer.shutdown().await;
         }
-        leadership.lease().await;
-        to.write_all(&buffer[..length]).await?;
-        to.flush().await?;
+        leadership.wait_for_lease().await;
+        writer.write_all(&buffer[..length]).await?;
+        writer.flush().await?;
     }
 }
 
-/// The task that copies between the driver and the agent. Dropping it closes the connection.
-struct Relay(JoinSet<()>);
+/// Owns the task that copies data between the driver and the agent. Dropping the guard closes the connection.
+struct RelayGuard(JoinSet<()>);
 
-impl LinkGuard for Relay {
+impl LinkGuard for RelayGuard {
     fn closed(&mut self) -> BoxFuture<'_, bool> {
-        Box::pin(async { self.0.join_next().await.is_none_or(|joined| joined.is_ok()) })
+        Box::pin(async { self.0.join_next().await.is_none_or(|result| result.is_ok()) })
     }
 }

@@ -1,61 +1,61 @@
-//! Tests uploads, and fuzzes their receiver.
+//! Tests file transfers, and fuzzes the receiver.
 
 use tempfile::tempdir;
 
 use super::*;
 
-fn write(path: &Path, content: impl AsRef<[u8]>) {
-    make_folders(folder_of(path)).unwrap();
+fn write_file(path: &Path, content: impl AsRef<[u8]>) {
+    create_private_dir_all(parent_dir(path)).unwrap();
     fs::write(path, content).unwrap();
 }
 
-fn header(destination: &str, kind: Kind) -> Header {
-    Header { destination: destination.into(), mode: 0o600, modified: Duration::ZERO, kind }
+fn header(destination: &str, kind: UploadEntryKind) -> UploadHeader {
+    UploadHeader { destination: destination.into(), mode: 0o600, modified: Duration::ZERO, kind }
 }
 
-fn link(destination: &str, target: &str) -> Header {
-    header(destination, Kind::Link { target: target.into() })
+fn symlink_header(destination: &str, target: &str) -> UploadHeader {
+    header(destination, UploadEntryKind::Symlink { target: target.into() })
 }
 
-fn file(destination: &str) -> Header {
-    header(destination, Kind::File { bytes: 3 })
+fn file_header(destination: &str) -> UploadHeader {
+    header(destination, UploadEntryKind::File { bytes: 3 })
 }
 
-/// Encodes an upload whose files hold zeros.
-async fn encode(headers: &[Header]) -> Vec<u8> {
+/// Encodes an upload in which every file is filled with zeros.
+async fn encode(headers: &[UploadHeader]) -> Vec<u8> {
     let mut encoded = Vec::new();
     for header in headers {
         wire::send(&mut encoded, &Some(header)).await.unwrap();
-        if let Kind::File { bytes } = header.kind {
+        if let UploadEntryKind::File { bytes } = header.kind {
             encoded.resize(encoded.len() + bytes as usize, 0);
         }
     }
-    wire::send(&mut encoded, &None::<Header>).await.unwrap();
+    wire::send(&mut encoded, &None::<UploadHeader>).await.unwrap();
     encoded
 }
 
-async fn copy(sources: &[Source], to: &Path) {
+async fn transfer(entries: &[UploadEntry], destination: &Path) {
     let mut bytes = Vec::new();
-    send(&mut bytes, sources).await.unwrap();
-    receive(&mut &bytes[..], to).await.unwrap().unwrap();
+    send(&mut bytes, entries).await.unwrap();
+    receive(&mut &bytes[..], destination).await.unwrap().unwrap();
 }
 
 #[tokio::test]
-async fn files_directories_and_links_arrive_with_their_modes_and_times() {
+async fn transfer_preserves_file_types_modes_and_times() {
     let local = tempdir().unwrap();
     let remote = tempdir().unwrap();
-    let content: Vec<u8> = (0..=250).cycle().take(2 * PIECE_BYTES + 1).collect();
+    let content: Vec<u8> = (0..=250).cycle().take(2 * CHUNK_BYTES + 1).collect();
     let script = local.path().join("a/run");
     let modified = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000_000);
-    write(&script, &content);
+    write_file(&script, &content);
     File::open(&script).unwrap().set_modified(modified).unwrap();
     fs::set_permissions(&script, Permissions::from_mode(0o755)).unwrap();
     fs::create_dir(local.path().join("a/empty")).unwrap();
     symlink("run", local.path().join("a/link")).unwrap();
-    let sources = Source::below(local.path(), Path::new("")).unwrap();
-    assert_eq!(sources.iter().map(Source::bytes).sum::<u64>(), content.len() as u64);
+    let entries = UploadEntry::list_tree(local.path(), Path::new("")).unwrap();
+    assert_eq!(entries.iter().map(UploadEntry::size_bytes).sum::<u64>(), content.len() as u64);
 
-    copy(&sources, remote.path()).await;
+    transfer(&entries, remote.path()).await;
     let metadata = fs::metadata(remote.path().join("a/run")).unwrap();
     assert_eq!((metadata.mode() & 0o7777, metadata.modified().unwrap()), (0o755, modified));
     assert!(fs::read(remote.path().join("a/run")).unwrap() == content);
@@ -64,29 +64,37 @@ async fn files_directories_and_links_arrive_with_their_modes_and_times() {
 }
 
 #[tokio::test]
-async fn an_input_that_is_a_link_arrives_as_its_target() {
+async fn symlinked_input_is_uploaded_as_its_target() {
     let local = tempdir().unwrap();
     let remote = tempdir().unwrap();
     let input = local.path().join("link");
-    write(&local.path().join("target"), "content");
+    write_file(&local.path().join("target"), "content");
     symlink(local.path().join("target"), &input).unwrap();
-    copy(
-        &Source::inputs(&Inputs { files: [input.clone()].into_iter().collect(), ..Inputs::default() }).unwrap(),
+    transfer(
+        &UploadEntry::list_inputs(&RequiredInputs {
+            files: [input.clone()].into_iter().collect(),
+            ..RequiredInputs::default()
+        })
+        .unwrap(),
         remote.path(),
     )
     .await;
-    let arrived = remote.path().join(FILES_OF_OTHERS).join(input.strip_prefix("/").unwrap());
-    assert!(!arrived.is_symlink());
-    assert_eq!(fs::read_to_string(arrived).unwrap(), "content");
+    let received_path = remote.path().join(MIRRORED_FILES_DIR).join(input.strip_prefix("/").unwrap());
+    assert!(!received_path.is_symlink());
+    assert_eq!(fs::read_to_string(received_path).unwrap(), "content");
 }
 
 #[tokio::test]
-async fn paths_and_links_that_leave_the_destination_are_refused() {
+async fn paths_and_symlinks_escaping_destination_are_refused() {
     let root = tempdir().unwrap();
     let destination = root.path().join("in");
-    let outside = root.path().join("x").display().to_string();
-    let files = ["../x", "a/../../x", "", &outside].map(file);
-    for header in files.into_iter().chain([link("up", ".."), link("a/up", "../.."), link("absolute", &outside)]) {
+    let outside_path = root.path().join("x").display().to_string();
+    let files = ["../x", "a/../../x", "", &outside_path].map(file_header);
+    for header in files.into_iter().chain([
+        symlink_header("up", ".."),
+        symlink_header("a/up", "../.."),
+        symlink_header("absolute", &outside_path),
+    ]) {
         let bytes = encode(std::slice::from_ref(&header)).await;
         assert!(receive(&mut &bytes[..], &destination).await.unwrap().is_err(), "{header:?}");
     }
@@ -95,59 +103,59 @@ async fn paths_and_links_that_leave_the_destination_are_refused() {
 }
 
 #[tokio::test]
-async fn a_link_below_another_link_cannot_leave_the_destination() {
+async fn nested_symlink_cannot_escape_destination() {
     let root = tempdir().unwrap();
-    let bytes = encode(&[link("self", "."), link("self/up", ".."), file("up/x")]).await;
-    let stored = receive(&mut &bytes[..], &root.path().join("in")).await.unwrap();
+    let bytes = encode(&[symlink_header("self", "."), symlink_header("self/up", ".."), file_header("up/x")]).await;
+    let result = receive(&mut &bytes[..], &root.path().join("in")).await.unwrap();
     assert!(!root.path().join("x").exists());
-    assert!(stored.is_err());
+    assert!(result.is_err());
 }
 
 #[tokio::test]
-async fn a_write_error_is_reported_after_the_rest_was_read() {
+async fn write_error_is_reported_after_draining_upload() {
     let remote = tempdir().unwrap();
-    let bytes = [encode(&[file("a"), file("a/b"), file("c")]).await, b"next".to_vec()].concat();
-    let mut unread = &bytes[..];
-    assert!(receive(&mut unread, remote.path()).await.unwrap().is_err());
-    assert_eq!(unread, b"next");
+    let bytes = [encode(&[file_header("a"), file_header("a/b"), file_header("c")]).await, b"next".to_vec()].concat();
+    let mut remaining = &bytes[..];
+    assert!(receive(&mut remaining, remote.path()).await.unwrap().is_err());
+    assert_eq!(remaining, b"next");
     assert!(!remote.path().join("c").exists());
 }
 
 #[tokio::test]
-async fn an_incomplete_upload_is_an_error_of_the_connection() {
+async fn truncated_upload_is_connection_error() {
     let remote = tempdir().unwrap();
-    let bytes = encode(&[file("a")]).await;
+    let bytes = encode(&[file_header("a")]).await;
     for length in 0..bytes.len() {
         assert!(receive(&mut &bytes[..length], remote.path()).await.is_err(), "{length}");
     }
 }
 
 #[tokio::test]
-async fn a_file_that_shrinks_fails_its_upload() {
+async fn shrinking_file_fails_upload() {
     let local = tempdir().unwrap();
-    write(&local.path().join("a"), "long");
-    let sources = Source::below(local.path(), Path::new("")).unwrap();
-    write(&local.path().join("a"), "");
-    let error = send(&mut Vec::new(), &sources).await.unwrap_err();
+    write_file(&local.path().join("a"), "long");
+    let entries = UploadEntry::list_tree(local.path(), Path::new("")).unwrap();
+    write_file(&local.path().join("a"), "");
+    let error = send(&mut Vec::new(), &entries).await.unwrap_err();
     assert!(error.to_string().contains("truncated during upload"), "{error}");
 }
 
 #[test]
-fn linking_a_tree_replaces_only_the_files_that_differ() {
+fn link_tree_replaces_only_changed_files() {
     let root = tempdir().unwrap();
-    let [incoming, base, work] = ["incoming", "base", "work"].map(|name| root.path().join(name));
-    write(&base.join("etc/conf"), "old");
-    write(&base.join("same"), "same");
-    write(&incoming.join("etc/conf"), "new");
-    link_tree(&base, &work).unwrap();
-    link_tree(&incoming, &base).unwrap();
-    assert_eq!(fs::read_to_string(work.join("etc/conf")).unwrap(), "old");
+    let [incoming_dir, base_dir, work_dir] = ["incoming", "base", "work"].map(|name| root.path().join(name));
+    write_file(&base_dir.join("etc/conf"), "old");
+    write_file(&base_dir.join("same"), "same");
+    write_file(&incoming_dir.join("etc/conf"), "new");
+    link_tree(&base_dir, &work_dir).unwrap();
+    link_tree(&incoming_dir, &base_dir).unwrap();
+    assert_eq!(fs::read_to_string(work_dir.join("etc/conf")).unwrap(), "old");
 
-    let mut changed = link_tree(&base, &work).unwrap();
-    changed.retain(|path| !path.is_dir());
-    assert_eq!(changed, [work.join("etc/conf")]);
-    assert_eq!(fs::read_to_string(work.join("etc/conf")).unwrap(), "new");
-    assert_eq!(fs::metadata(work.join("same")).unwrap().ino(), fs::metadata(base.join("same")).unwrap().ino());
+    let mut changed_paths = link_tree(&base_dir, &work_dir).unwrap();
+    changed_paths.retain(|path| !path.is_dir());
+    assert_eq!(changed_paths, [work_dir.join("etc/conf")]);
+    assert_eq!(fs::read_to_string(work_dir.join("etc/conf")).unwrap(), "new");
+    assert_eq!(fs::metadata(work_dir.join("same")).unwrap().ino(), fs::metadata(base_dir.join("same")).unwrap().ino());
 }
 
 mod fuzz {
@@ -161,7 +169,7 @@ mod fuzz {
         check!(|| {
             let headers = [(); 3].map(|()| {
                 let path = draw::pick(&["a", "b", "a/b", "b/c", "../c"]);
-                if draw::one_in(3) { link(path, draw::pick(&["a", "b", ".."])) } else { file(path) }
+                if draw::one_in(3) { symlink_header(path, draw::pick(&["a", "b", ".."])) } else { file_header(path) }
             });
             let mut bytes = runtime.block_on(encode(&headers));
             mutate::bytes(&mut bytes);

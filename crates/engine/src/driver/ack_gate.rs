@@ -1,30 +1,31 @@
-//! Holds back what is sent to an agent until its acknowledgments are safe.
+//! Delays writes to an agent until it is safe to acknowledge the agent's output.
 //!
-//! Every frame acknowledges the output received so far, and the agent then drops its copy. So a frame waits until that
-//! output is committed, and while the batch is paused for a handover, whose snapshot may already have been taken.
+//! Every frame acknowledges the output received so far, and the agent then discards its copy. A frame therefore waits
+//! until that output is committed. It also waits while the batch is paused for a handover, because the handover's
+//! snapshot may already have been taken.
 
-use titan_store::journal::Committed;
+use titan_store::journal::CommitStatus;
 use tokio::sync::watch;
 
 #[derive(Debug, Clone)]
 pub(crate) struct AckGate {
-    pub(crate) committed: watch::Receiver<Committed>,
+    pub(crate) commit_status: watch::Receiver<CommitStatus>,
     pub(crate) is_paused: watch::Receiver<bool>,
 }
 
 impl AckGate {
-    /// Returns true if output up to this log position may be acknowledged.
+    /// Returns true if output up to this journal position may be acknowledged.
     pub(crate) fn is_open(&self, position: u64) -> bool {
-        // After a failure of a local log, agents must still be told to exit. A leader whose log has failed has lost its
-        // lease, so nothing that it writes reaches them.
-        let is_behind = self.committed.borrow().as_ref().is_ok_and(|committed| *committed < position);
+        // A failed journal opens the gate, because agents must still receive the message to exit. This is safe on a
+        // leader too: if its journal has failed, it has lost its lease, and its writes no longer reach the agents.
+        let is_behind = self.commit_status.borrow().as_ref().is_ok_and(|committed| *committed < position);
         !is_behind && !*self.is_paused.borrow()
     }
 
-    pub(crate) async fn opened(&mut self, position: u64) {
+    pub(crate) async fn wait_until_open(&mut self, position: u64) {
         while !self.is_open(position) {
             tokio::select! {
-                Ok(()) = self.committed.changed() => {}
+                Ok(()) = self.commit_status.changed() => {}
                 Ok(()) = self.is_paused.changed() => {}
                 else => std::future::pending().await,
             }
@@ -39,10 +40,10 @@ mod tests {
 
     use super::*;
 
-    fn gate() -> (AckGate, watch::Sender<Committed>, watch::Sender<bool>) {
-        let log = watch::Sender::new(Ok(0));
+    fn new_gate() -> (AckGate, watch::Sender<CommitStatus>, watch::Sender<bool>) {
+        let journal = watch::Sender::new(Ok(0));
         let pause = watch::Sender::new(false);
-        (AckGate { committed: log.subscribe(), is_paused: pause.subscribe() }, log, pause)
+        (AckGate { commit_status: journal.subscribe(), is_paused: pause.subscribe() }, journal, pause)
     }
 
     fn is_ready(future: Pin<&mut impl Future>) -> bool {
@@ -50,32 +51,32 @@ mod tests {
     }
 
     #[test]
-    fn the_gate_opens_once_the_position_is_committed_and_the_batch_is_not_paused() {
-        let (mut gate, log, pause) = gate();
-        let mut opened = pin!(gate.opened(2));
-        log.send(Ok(1)).unwrap();
-        assert!(!is_ready(opened.as_mut()));
+    fn opens_when_committed_and_not_paused() {
+        let (mut gate, journal, pause) = new_gate();
+        let mut open_future = pin!(gate.wait_until_open(2));
+        journal.send(Ok(1)).unwrap();
+        assert!(!is_ready(open_future.as_mut()));
         pause.send(true).unwrap();
-        log.send(Ok(2)).unwrap();
-        assert!(!is_ready(opened.as_mut()));
+        journal.send(Ok(2)).unwrap();
+        assert!(!is_ready(open_future.as_mut()));
         pause.send(false).unwrap();
-        assert!(is_ready(opened));
+        assert!(is_ready(open_future));
     }
 
     #[test]
-    fn a_failed_log_opens_the_gate_unless_the_batch_is_paused() {
-        let (gate, log, pause) = gate();
-        log.send(Err(std::io::Error::other("disk full").into())).unwrap();
+    fn journal_failure_opens_gate_unless_paused() {
+        let (gate, journal, pause) = new_gate();
+        journal.send(Err(std::io::Error::other("disk full").into())).unwrap();
         assert!(gate.is_open(u64::MAX));
         pause.send(true).unwrap();
         assert!(!gate.is_open(0));
     }
 
     #[test]
-    fn a_paused_gate_stays_closed_when_the_driver_is_gone() {
-        let (mut gate, log, pause) = gate();
+    fn paused_gate_stays_closed_after_driver_exits() {
+        let (mut gate, journal, pause) = new_gate();
         pause.send(true).unwrap();
-        drop((log, pause));
-        assert!(!is_ready(pin!(gate.opened(0))));
+        drop((journal, pause));
+        assert!(!is_ready(pin!(gate.wait_until_open(0))));
     }
 }

@@ -3,90 +3,103 @@
 use titan_config::Error;
 use titan_config::cluster::Host;
 use titan_config::text::printable;
-use titan_config::values::combine::Values;
-use titan_manager::journal::{AddedHost, Entry};
-use titan_manager::{Counts, Event, HostId, RequestId};
-use titan_store::journal::Recovery;
-use titan_store::request::{MAX_REQUEST_BYTES, Refusal, Response, added_bytes};
+use titan_config::values::combine::ValueRow;
+use titan_manager::journal::{AddedHost, JournalEntry};
+use titan_manager::{HostId, ManagerEvent, RequestId, TaskCounts};
+use titan_store::journal::RecoveryScope;
+use titan_store::request::{BatchResponse, MAX_REQUEST_BYTES, RequestRejection, encoded_row_bytes};
 use titan_store::{lock, now_ms};
 
-use super::Driver;
-use super::host::HostTask;
+use super::BatchDriver;
+use super::supervisor::HostSupervisor;
 use crate::tasks::feed;
 
-/// Maximum number of unfinished tasks after an addition. Their values are all in memory.
-const MAX_UNFINISHED: u64 = 2_000_000;
+/// Maximum number of unfinished tasks after values are added. The values of all unfinished tasks are held in memory.
+const MAX_UNFINISHED_TASKS: u64 = 2_000_000;
 
-/// Checks that a host can run the batch, and creates its task.
-pub(crate) type NewHost<'a> = Box<dyn Fn(HostId, &Host) -> Result<HostTask, Error> + 'a>;
+/// Checks that a host can run the batch, and creates its supervisor.
+pub(crate) type SupervisorFactory<'a> = Box<dyn Fn(HostId, &Host) -> Result<HostSupervisor, Error> + 'a>;
 
 #[derive(Default)]
-pub(crate) struct Additions<'a> {
-    /// `None` once the batch has ended, because it keeps the hosts' shared resources alive.
-    pub new_host: Option<NewHost<'a>>,
-    /// The requests that have added a host.
-    pub applied: Vec<RequestId>,
+pub(crate) struct HostAdditions<'a> {
+    /// Set to `None` when the batch finishes, to release the shared resources that the closure captures.
+    pub supervisor_factory: Option<SupervisorFactory<'a>>,
+    /// Requests that have already added a host, so that a repeated request has no effect.
+    pub applied_requests: Vec<RequestId>,
 }
 
-impl Additions<'_> {
+impl HostAdditions<'_> {
     pub(super) fn has_applied(&self, request: RequestId) -> bool {
-        self.applied.contains(&request)
+        self.applied_requests.contains(&request)
     }
 }
 
-impl Driver<'_> {
-    /// A handover has decided which hosts and files the next manager needs.
-    fn check_no_handover(&self) -> Response {
-        match lock::handover(self.directory.path()) {
-            Some(_) => Err(Refusal::new("the batch is being detached").with_hint("try again when it is detached")),
+impl BatchDriver<'_> {
+    /// Rejects additions during a handover, which has already determined the hosts and files that the next manager
+    /// needs.
+    fn check_no_handover(&self) -> BatchResponse {
+        match lock::handover_holder(self.directory.path()) {
+            Some(_) => {
+                Err(RequestRejection::new("the batch is being detached").with_hint("try again when it is detached"))
+            }
             None => Ok(()),
         }
     }
 
-    /// Returns the values if the batch can make tasks of them.
-    pub(super) fn addable(&self, values: Vec<Values>) -> Result<Vec<Values>, Refusal> {
+    /// Checks that the values can be added to the batch as new tasks, and returns them.
+    pub(super) fn validate_added_values(&self, values: Vec<ValueRow>) -> Result<Vec<ValueRow>, RequestRejection> {
         self.check_no_handover()?;
-        if !matches!(&self.sources[..], [only] if only.accepts_values()) {
-            return Err(Refusal::new("it is not a map over values"));
+        if !matches!(&self.job_tasks[..], [job] if job.accepts_values()) {
+            return Err(RequestRejection::new("it is not a map over values"));
         }
-        if values.iter().map(added_bytes).sum::<usize>() > MAX_REQUEST_BYTES {
-            return Err(Refusal::new("the values exceed the size of a request"));
+        if values.iter().map(encoded_row_bytes).sum::<usize>() > MAX_REQUEST_BYTES {
+            return Err(RequestRejection::new("the values exceed the size of a request"));
         }
-        let manager = &self.recorder.manager;
-        let Counts { total, completed, failed, cancelled, .. } = manager.counts();
-        let added = (manager.controls().added_values().count() + values.len()) as u64;
-        if total - completed - failed - cancelled + added > MAX_UNFINISHED || total + added > feed::MAX_TASKS.into() {
-            let refusal = Refusal::new(format!("more than {MAX_UNFINISHED} tasks would be waiting"));
-            return Err(refusal.with_hint("add them when more tasks have finished, or start another batch"));
+        let manager = &self.core.manager;
+        let TaskCounts { total, completed, failed, cancelled, .. } = manager.counts();
+        let added_count = (manager.controls().added_values().count() + values.len()) as u64;
+        if total - completed - failed - cancelled + added_count > MAX_UNFINISHED_TASKS
+            || total + added_count > feed::MAX_TASKS.into()
+        {
+            let rejection = RequestRejection::new(format!("more than {MAX_UNFINISHED_TASKS} tasks would be waiting"));
+            return Err(rejection.with_hint("add them when more tasks have finished, or start another batch"));
         }
         Ok(values)
     }
 
-    pub(super) fn add_host(&mut self, request: RequestId, host: &Host, daemon: Vec<u8>) -> Response {
-        let new_host = self.additions.new_host.as_ref().ok_or_else(|| Refusal::new("the batch is stopping"))?;
+    pub(super) fn add_host(&mut self, request: RequestId, host: &Host, daemon: Vec<u8>) -> BatchResponse {
+        let create_supervisor = self
+            .host_additions
+            .supervisor_factory
+            .as_ref()
+            .ok_or_else(|| RequestRejection::new("the batch is stopping"))?;
         self.check_no_handover()?;
-        let is_detached = matches!(self.recorder.journal.recovery(), Recovery::AnyReplica { .. });
+        let is_detached = matches!(self.core.journal.recovery_scope(), RecoveryScope::AnyReplica { .. });
+        // A request includes a daemon only if the client saw the batch as detached. A mismatch means that it is stale.
         if is_detached == daemon.is_empty() {
-            return Err(Refusal::new("the batch has moved meanwhile").with_hint("run the command again"));
+            return Err(RequestRejection::new("the batch has moved meanwhile").with_hint("run the command again"));
         }
-        let settings = serde_json::to_vec(host).map_err(|error| Refusal::new(error.to_string()))?;
-        let added = AddedHost { request, name: host.name.clone(), settings, daemon, at_ms: now_ms() };
-        if titan_proto::codec::encode(&[Entry::HostAdded(added.clone())]).is_err() {
-            return Err(Refusal::new("the host's settings exceed 1 MiB"));
+        let settings = serde_json::to_vec(host).map_err(|error| RequestRejection::new(error.to_string()))?;
+        let added_host = AddedHost { request, name: host.name.clone(), settings, daemon, at_ms: now_ms() };
+        if titan_proto::codec::encode(&[JournalEntry::HostAdded(added_host.clone())]).is_err() {
+            return Err(RequestRejection::new("the host's settings exceed 1 MiB"));
         }
-        let id = added.add_to(&mut self.recorder.host_names.clone());
-        // A host that was given up, or left out by a resume, may return.
-        let is_running = self.started.iter().any(|it| it.host == id && !it.task.is_finished());
-        if is_running || self.unstarted_hosts.iter().any(|it| it.id == id) {
-            let refusal = Refusal::new(format!("{} is already a host of the batch", printable(&host.name)));
-            return Err(refusal.with_hint("if it is drained or down, use 'titan host undrain'"));
+        let host_id = added_host.add_to(&mut self.core.host_names.clone());
+        // A known host may be added again if its supervisor has given up, or if a resume omitted it.
+        let is_running = self
+            .running_supervisors
+            .iter()
+            .any(|supervisor| supervisor.host == host_id && !supervisor.abort_handle.is_finished());
+        if is_running || self.pending_supervisors.iter().any(|supervisor| supervisor.id == host_id) {
+            let rejection = RequestRejection::new(format!("{} is already a host of the batch", printable(&host.name)));
+            return Err(rejection.with_hint("if it is drained or down, use 'titan host undrain'"));
         }
-        let task = new_host(id, host)?;
+        let supervisor = create_supervisor(host_id, host)?;
         tracing::info!(host = host.name, "adding a host");
-        self.additions.applied.push(request);
-        self.recorder.add_host(added);
-        self.handle(Event::HostStarting { host: id });
-        self.unstarted_hosts.push(task);
+        self.host_additions.applied_requests.push(request);
+        self.core.add_host(added_host);
+        self.handle_event(ManagerEvent::HostStarting { host: host_id });
+        self.pending_supervisors.push(supervisor);
         Ok(())
     }
 }

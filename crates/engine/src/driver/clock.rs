@@ -1,25 +1,26 @@
-//! The only clock that decisions use. It is monotonic, and starts at the Unix time, so that the timers in the log can continue.
+//! The clock for all scheduling decisions. It is monotonic, but starts at the current Unix time, so that timers
+//! restored from the journal remain valid.
 
 use titan_proto::time::Timestamp;
 use tokio::time::Instant;
 
-/// Turns instants into the logic's timestamps and back.
+/// Converts between Tokio instants and the manager's timestamps.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Clock {
-    started: Instant,
-    started_at: Timestamp,
+pub(crate) struct DriverClock {
+    start_instant: Instant,
+    start_timestamp: Timestamp,
 }
 
-impl Clock {
+impl DriverClock {
     pub(crate) fn start(unix_ms: u64) -> Self {
-        Self { started: Instant::now(), started_at: Timestamp::from_millis(unix_ms) }
+        Self { start_instant: Instant::now(), start_timestamp: Timestamp::from_millis(unix_ms) }
     }
 
     pub(crate) fn now(self) -> Timestamp {
-        self.started_at + self.started.elapsed()
+        self.start_timestamp + self.start_instant.elapsed()
     }
 
-    pub(crate) fn instant(self, at: Timestamp) -> Instant {
-        self.started + at.since(self.started_at)
+    pub(crate) fn to_instant(self, timestamp: Timestamp) -> Instant {
+        self.start_instant + timestamp.since(self.start_timestamp)
     }
 }

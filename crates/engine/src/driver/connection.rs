@@ -1,4 +1,4 @@
-//! One connection to one agent. It turns bytes into frames, and passes frames to the session, results to the spool and
+//! The connection to an agent. It decodes incoming bytes into frames, writes results to the spool, and forwards
 //! messages to the driver.
 
 use std::collections::VecDeque;
@@ -10,14 +10,16 @@ use std::time::Duration;
 use titan_collections::SortedMap;
 use titan_config::units::human_duration;
 use titan_manager::WorkerId;
-use titan_manager::journal::Traffic;
-use titan_manager::session_state::{Heard, SessionState};
+use titan_manager::journal::HostTraffic;
+use titan_manager::worker_session::{FrameContent, WorkerSession};
 use titan_project::files::check::OutputCheck;
 use titan_proto::codec;
-use titan_proto::command::{SETUP_CHECK, Secret};
-use titan_proto::frame::{Decoder, Received};
+use titan_proto::command::{SETUP_STATUS_CHECK, Secret};
+use titan_proto::frame::{FrameDecoder, WireItem};
 use titan_proto::id::{AttemptId, JobId, TaskId};
-use titan_proto::message::{Held, HeldState, MAX_HELD, MAX_REASON_CHARS, Outcome, ToAgent, ToManager, Work};
+use titan_proto::message::{
+    AttemptOutcome, HeldAttempt, HeldAttemptState, JobPayload, MAX_HELD_ATTEMPTS, MAX_REASON_CHARS, ToAgent, ToManager,
+};
 use titan_proto::time::Timestamp;
 use titan_store::spool::Spool;
 use titan_store::system::System;
@@ -26,204 +28,215 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout_at};
 
 use super::ack_gate::AckGate;
-use super::clock::Clock;
+use super::clock::DriverClock;
 use super::messages::{HostEvent, WorkerCommand};
-use super::offers::{Offers, Piece};
+use super::offered_files::{ChunkResult, OfferedFiles};
 use super::result_writer::ResultWriter;
-use super::staging::FullStart;
-use super::throttle::Throttle;
+use super::staging::PreparedStart;
+use super::throttle::ReadThrottle;
 
-/// Size of one read.
-const READ_BYTES: usize = 64 << 10;
-/// Interval between two checks for an idle connection.
+const READ_BUFFER_BYTES: usize = 64 << 10;
+/// Interval between checks for an idle connection.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Minimum interval between two liveness reports for frames that carry no message.
-const LIVENESS_INTERVAL: Duration = Duration::from_millis(200);
+/// Minimum interval between heartbeat events for frames that carry no message.
+const LIVENESS_REPORT_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum time to keep reading after a write has failed.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum number of messages in one event, which bounds the driver's queue.
+/// Maximum number of messages in one event, which bounds the size of the driver's queue.
 const MAX_MESSAGES_PER_EVENT: usize = 64;
 
-/// Maximum unacknowledged file data. It covers the bandwidth-delay product of any link.
-const MAX_BULK_BYTES: u64 = 8 << 20;
+/// Maximum amount of unacknowledged file data. It is large enough for the bandwidth-delay product of any link.
+const MAX_UNACKED_BULK_BYTES: u64 = 8 << 20;
 
-/// Maximum number of bytes that are read while acknowledgments are held back.
-const MAX_HELD_BYTES: usize = 1 << 20;
-/// Maximum number of messages queued for an agent. An agent holds fewer attempts than this, and answers each.
-const MAX_QUEUED: usize = 1 << 16;
+/// Maximum number of bytes to read while the [`AckGate`] is closed.
+const MAX_GATED_READ_BYTES: usize = 1 << 20;
+/// Maximum number of messages queued for an agent. A working agent never reaches this limit, because it holds fewer
+/// attempts than this and replies for each.
+const MAX_QUEUED_MESSAGES: usize = 1 << 16;
 
-/// Reason why a connection ended.
+/// The reason why a connection ended.
 #[derive(Debug)]
-pub(crate) enum End {
+pub(crate) enum DisconnectReason {
     /// The connection broke or timed out. Reconnecting may help.
     Lost(String),
     /// The agent violated the protocol or closed the session.
-    Broken(String),
-    /// The manager gave up on the worker.
-    GivenUp,
-    /// titan is exiting, and the goodbye has been sent.
-    Stopped,
+    SessionFailed(String),
+    /// The manager has closed the session.
+    ClosedByManager,
+    /// Titan is exiting, and has sent the goodbye message.
+    Shutdown,
 }
 
-/// Event that woke the loop.
-enum Step {
+/// The event that woke the connection loop.
+enum ConnectionWakeup {
     Wrote(usize),
-    WriteFailed(End),
+    WriteFailed(DisconnectReason),
     Read(usize),
     Commands(Option<Vec<WorkerCommand>>),
     Stop,
-    Due,
+    SessionDeadline,
     IdleCheck,
-    Piece { stream: u64, piece: Piece },
+    ChunkReady { stream: u64, chunk: ChunkResult },
 }
 
-/// State of a session's connection, kept across reconnects.
-pub(crate) struct Connection {
+/// The manager's end of a connection to an agent. This state persists across reconnects.
+pub(crate) struct AgentConnection {
     pub worker: WorkerId,
-    pub state: SessionState,
-    pub decoder: Decoder,
+    pub worker_session: WorkerSession,
+    pub decoder: FrameDecoder,
     pub results: ResultWriter,
-    /// The host's own setup, run before a command's first task.
-    pub setup: Option<String>,
+    /// The host's setup command, which runs before the first task of each command job.
+    pub host_setup: Option<String>,
     /// Files that the agent may request.
-    pub offers: Offers,
+    pub offered_files: OfferedFiles,
     pub system: Arc<dyn System>,
-    pub clock: Clock,
+    pub clock: DriverClock,
     pub events: mpsc::Sender<HostEvent>,
     pub commands: mpsc::UnboundedReceiver<Vec<WorkerCommand>>,
-    /// Bytes already stored for each attempt from an earlier epoch. `None` if bytes that the agent has dropped are
-    /// missing.
-    pub have: SortedMap<AttemptId, Option<u64>>,
-    /// Pending commands, including those that arrived while disconnected.
-    pub waiting: VecDeque<WorkerCommand>,
+    /// Number of result bytes already stored for each attempt from an earlier epoch. `None` marks an unrecoverable
+    /// result: the agent has discarded bytes that were never stored.
+    pub stored_bytes: SortedMap<AttemptId, Option<u64>>,
+    /// Commands to process, including those that arrived while disconnected.
+    pub pending_commands: VecDeque<WorkerCommand>,
     /// Traffic not yet reported to the driver.
-    pub traffic: Traffic,
-    /// Idle timeout. Both sides send heartbeats more often than this.
+    pub traffic: HostTraffic,
+    /// The connection is lost if nothing is received for this long. Both sides send heartbeats more often than this.
     pub idle_timeout: Duration,
     pub gate: AckGate,
-    pub throttle: Throttle,
+    pub throttle: ReadThrottle,
     pub stop: watch::Receiver<bool>,
 }
 
-impl Connection {
+impl AgentConnection {
     /// Exchanges messages with the agent until one side ends the connection.
     pub(crate) async fn run(
         &mut self,
         reader: &mut (dyn AsyncRead + Send + Unpin),
         writer: &mut (dyn AsyncWrite + Send + Unpin),
-    ) -> End {
-        let (Ok(end) | Err(end)) = self.exchange(reader, writer).await;
-        end
+    ) -> DisconnectReason {
+        let (Ok(reason) | Err(reason)) = self.run_loop(reader, writer).await;
+        reason
     }
 
-    async fn exchange(
+    async fn run_loop(
         &mut self,
         reader: &mut (dyn AsyncRead + Send + Unpin),
         writer: &mut (dyn AsyncWrite + Send + Unpin),
-    ) -> Result<End, End> {
-        let mut out: Vec<u8> = Vec::new();
-        let mut written = 0;
-        // The log position that `out` acknowledges, and the bytes that were read while it was held back.
-        let mut acknowledged = 0;
-        let mut held_bytes = 0;
-        let mut stopping = false;
-        let mut has_commands = true;
-        let mut last_liveness = self.now();
-        // Idle time is counted in ticks, not measured, so that time this machine spent suspended is not blamed on the
-        // agent.
+    ) -> Result<DisconnectReason, DisconnectReason> {
+        let mut write_buffer: Vec<u8> = Vec::new();
+        let mut write_offset = 0;
+        // The journal position that must be committed before `write_buffer` is sent.
+        let mut ack_position = 0;
+        let mut gated_read_bytes = 0;
+        let mut is_stopping = false;
+        let mut is_command_channel_open = true;
+        let mut last_liveness_report = self.now();
+        // Count idle ticks instead of measuring elapsed time, so that suspending this machine does not cause a timeout.
         let mut idle_ticks = 0;
         let mut idle_checks = interval(IDLE_CHECK_INTERVAL);
         idle_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        self.receive(&mut last_liveness).await?;
+        self.process_received(&mut last_liveness_report).await?;
         loop {
-            while let Some(command) = self.waiting.pop_front() {
+            while let Some(command) = self.pending_commands.pop_front() {
                 self.on_command(command).await?;
             }
-            if written == out.len() {
-                out = self.state.session.poll_transmit(self.now()).unwrap_or_default();
-                written = 0;
-                acknowledged = self.results.log_position();
-                if out.is_empty() && self.state.session.said_goodbye() {
-                    return Ok(End::Stopped);
+            if write_offset == write_buffer.len() {
+                write_buffer = self.worker_session.session.poll_transmit(self.now()).unwrap_or_default();
+                write_offset = 0;
+                ack_position = self.results.journal_position();
+                if write_buffer.is_empty() && self.worker_session.session.has_sent_goodbye() {
+                    return Ok(DisconnectReason::Shutdown);
                 }
             }
-            let wake = self.clock.instant(self.state.session.next_deadline());
-            let has_room = self.state.session.bulk_bytes() < MAX_BULK_BYTES;
-            if self.gate.is_open(acknowledged) {
-                held_bytes = 0;
+            let session_deadline = self.clock.to_instant(self.worker_session.session.next_deadline());
+            let has_send_capacity = self.worker_session.session.unacked_bulk_bytes() < MAX_UNACKED_BULK_BYTES;
+            if self.gate.is_open(ack_position) {
+                gated_read_bytes = 0;
             }
             let write = async {
-                self.gate.opened(acknowledged).await;
-                writer.write(&out[written..]).await
+                self.gate.wait_until_open(ack_position).await;
+                writer.write(&write_buffer[write_offset..]).await
             };
             let read = async {
-                self.throttle.ready().await;
-                reader.read_buf(self.decoder.room(READ_BYTES)).await
+                self.throttle.wait_until_ready().await;
+                reader.read_buf(self.decoder.read_buffer(READ_BUFFER_BYTES)).await
             };
-            let step = tokio::select! {
-                wrote = write, if written < out.len() => {
-                    checked(wrote).map_or_else(Step::WriteFailed, Step::Wrote)
+            let wakeup = tokio::select! {
+                result = write, if write_offset < write_buffer.len() => {
+                    check_transfer(result).map_or_else(ConnectionWakeup::WriteFailed, ConnectionWakeup::Wrote)
                 }
-                read = read, if held_bytes < MAX_HELD_BYTES => Step::Read(checked(read)?),
-                commands = self.commands.recv(), if has_commands => Step::Commands(commands),
-                (stream, piece) = self.offers.next_piece(&*self.system, has_room) => Step::Piece { stream, piece },
-                _ = self.stop.wait_for(|stop| *stop), if !stopping => Step::Stop,
-                _ = idle_checks.tick() => Step::IdleCheck,
-                // During a write no new frames can be added, so the session's deadline waits for its end.
-                () = sleep_until(wake), if written == out.len() => Step::Due,
+                read = read, if gated_read_bytes < MAX_GATED_READ_BYTES => ConnectionWakeup::Read(check_transfer(read)?),
+                commands = self.commands.recv(), if is_command_channel_open => ConnectionWakeup::Commands(commands),
+                (stream, chunk) = self.offered_files.next_chunk(&*self.system, has_send_capacity) => ConnectionWakeup::ChunkReady { stream, chunk },
+                _ = self.stop.wait_for(|stop| *stop), if !is_stopping => ConnectionWakeup::Stop,
+                _ = idle_checks.tick() => ConnectionWakeup::IdleCheck,
+                // No frames can be added while a write is in progress, so the session's deadline is ignored until the
+                // write finishes.
+                () = sleep_until(session_deadline), if write_offset == write_buffer.len() => ConnectionWakeup::SessionDeadline,
             };
-            match step {
-                Step::Wrote(length) => {
-                    written += length;
+            match wakeup {
+                ConnectionWakeup::Wrote(length) => {
+                    write_offset += length;
                     self.traffic.sent_bytes += length as u64;
-                    if written == out.len()
+                    if write_offset == write_buffer.len()
                         && let Err(error) = writer.flush().await
                     {
-                        return self.drain(reader, &mut last_liveness).await.and(Err(broke(error)));
+                        return self.drain(reader, &mut last_liveness_report).await.and(Err(connection_lost(error)));
                     }
                 }
-                Step::WriteFailed(end) => return self.drain(reader, &mut last_liveness).await.and(Err(end)),
-                Step::Read(length) => {
+                ConnectionWakeup::WriteFailed(reason) => {
+                    return self.drain(reader, &mut last_liveness_report).await.and(Err(reason));
+                }
+                ConnectionWakeup::Read(length) => {
                     self.throttle.on_read(length);
                     idle_ticks = 0;
-                    held_bytes += length;
+                    gated_read_bytes += length;
                     self.traffic.received_bytes += length as u64;
-                    self.receive(&mut last_liveness).await?;
+                    self.process_received(&mut last_liveness_report).await?;
                 }
-                Step::IdleCheck if held_bytes >= MAX_HELD_BYTES => {}
-                Step::IdleCheck => {
+                // Reading is suspended, so the silence is not the agent's fault.
+                ConnectionWakeup::IdleCheck if gated_read_bytes >= MAX_GATED_READ_BYTES => {}
+                ConnectionWakeup::IdleCheck => {
                     idle_ticks += 1;
                     if IDLE_CHECK_INTERVAL * idle_ticks > self.idle_timeout {
-                        return Err(End::Lost(format!("no heartbeat for {}", human_duration(self.idle_timeout))));
+                        return Err(DisconnectReason::Lost(format!(
+                            "no heartbeat for {}",
+                            human_duration(self.idle_timeout)
+                        )));
                     }
                 }
-                // Commands that came together are sent together.
-                Step::Commands(Some(commands)) => self.waiting.extend(commands),
-                // A driver that has finished ignores an agent that joins, which must still get its goodbye.
-                Step::Commands(None) if *self.stop.borrow() => has_commands = false,
-                Step::Commands(None) => return Ok(End::GivenUp),
-                Step::Piece { stream, piece } => self.send_piece(stream, piece),
-                Step::Stop => {
-                    stopping = true;
-                    self.state.session.say_goodbye();
+                // Queue the entire batch first, so that its messages are sent in one write.
+                ConnectionWakeup::Commands(Some(commands)) => self.pending_commands.extend(commands),
+                // A finished driver drops the command channel of an agent that joins late. That agent must still
+                // receive the goodbye message.
+                ConnectionWakeup::Commands(None) if *self.stop.borrow() => is_command_channel_open = false,
+                ConnectionWakeup::Commands(None) => return Ok(DisconnectReason::ClosedByManager),
+                ConnectionWakeup::ChunkReady { stream, chunk } => self.send_chunk(stream, chunk),
+                ConnectionWakeup::Stop => {
+                    is_stopping = true;
+                    self.worker_session.session.send_goodbye();
                 }
-                Step::Due => {}
+                ConnectionWakeup::SessionDeadline => {}
             }
         }
     }
 
-    /// Reads to the end of the stream after a write has failed. An agent that has died cannot repeat its last messages: without
-    /// them a completed task would run again, and a crash would not count against the task that caused it.
+    /// Reads the rest of the stream after a write has failed.
+    ///
+    /// A dead agent cannot retransmit its last messages. Without them, a completed task would run again, and a crash
+    /// would not count against the task that caused it.
     async fn drain(
         &mut self,
         reader: &mut (dyn AsyncRead + Send + Unpin),
-        last_liveness: &mut Timestamp,
-    ) -> Result<(), End> {
+        last_liveness_report: &mut Timestamp,
+    ) -> Result<(), DisconnectReason> {
         let deadline = Instant::now() + DRAIN_TIMEOUT;
-        while let Ok(Ok(length @ 1..)) = timeout_at(deadline, reader.read_buf(self.decoder.room(READ_BYTES))).await {
+        while let Ok(Ok(length @ 1..)) =
+            timeout_at(deadline, reader.read_buf(self.decoder.read_buffer(READ_BUFFER_BYTES))).await
+        {
             self.traffic.received_bytes += length as u64;
-            self.receive(last_liveness).await?;
+            self.process_received(last_liveness_report).await?;
             if Instant::now() >= deadline {
                 break;
             }
@@ -231,29 +244,34 @@ impl Connection {
         Ok(())
     }
 
-    async fn on_command(&mut self, command: WorkerCommand) -> Result<(), End> {
+    async fn on_command(&mut self, command: WorkerCommand) -> Result<(), DisconnectReason> {
         match command {
-            // The agent causes messages to be sent but does not read them.
-            WorkerCommand::Send(_) | WorkerCommand::Start(_) if self.state.session.queued() > MAX_QUEUED => {
-                return Err(broken(format!("the agent is not reading messages ({MAX_QUEUED} queued)")));
+            // The agent keeps triggering new messages without reading them.
+            WorkerCommand::Send(_) | WorkerCommand::Start(_)
+                if self.worker_session.session.queue_len() > MAX_QUEUED_MESSAGES =>
+            {
+                return Err(protocol_violation(format!(
+                    "the agent is not reading messages ({MAX_QUEUED_MESSAGES} queued)"
+                )));
             }
             WorkerCommand::Send(message) => self.send(message),
-            WorkerCommand::Start(start) => self.start(*start).await,
+            WorkerCommand::Start(start) => self.send_start(*start).await,
             WorkerCommand::Adopt { attempt, task, check } => self.adopt(attempt, task, check).await,
-            WorkerCommand::GiveUp => return Err(End::GivenUp),
+            WorkerCommand::CloseSession => return Err(DisconnectReason::ClosedByManager),
         }
         Ok(())
     }
 
-    /// Adopts an attempt from an earlier epoch, and sends its agent the number of bytes already stored.
+    /// Adopts an attempt from an earlier epoch, and sends the agent the number of result bytes already stored. Cancels
+    /// the attempt if its result is unrecoverable.
     async fn adopt(&mut self, attempt: AttemptId, task: TaskId, check: Option<OutputCheck>) {
-        let Some(have) = self.have.remove(&attempt).unwrap_or(Some(0)) else {
-            self.send(ToAgent::Adopt { attempt, task, have: u64::MAX });
-            self.state.ignore(attempt);
+        let Some(stored_bytes) = self.stored_bytes.remove(&attempt).unwrap_or(Some(0)) else {
+            self.send(ToAgent::Adopt { attempt, task, received_bytes: u64::MAX });
+            self.worker_session.discard_result(attempt);
             return self.send(ToAgent::Cancel { attempt });
         };
-        match self.results.adopt(attempt, have, check) {
-            Ok(()) => self.send(ToAgent::Adopt { attempt, task, have }),
+        match self.results.adopt(attempt, stored_bytes, check) {
+            Ok(()) => self.send(ToAgent::Adopt { attempt, task, received_bytes: stored_bytes }),
             Err(error) => {
                 self.send(ToAgent::Forget { attempt });
                 self.emit_failed(attempt, format!("cannot read the task's downloaded output: {error}")).await;
@@ -261,49 +279,59 @@ impl Connection {
         }
     }
 
-    /// Reads the first message of an adopted agent: the attempts that it holds.
-    pub(crate) async fn read_held(
+    /// Reads the first message of an adopted agent, which lists the attempts that it holds.
+    pub(crate) async fn read_held_attempts(
         &mut self,
         spool: &Spool,
         reader: &mut (dyn AsyncRead + Send + Unpin),
-    ) -> Result<Vec<Held>, End> {
-        let mut held = loop {
-            match self.decoder.next_frame().map_err(damaged)? {
-                Some(Received::Frame(frame)) => {
-                    let heard = self.state.on_frame(self.clock.now(), frame, &mut self.results).map_err(broken)?;
-                    match heard {
-                        Heard::Message(ToManager::Holds { held }) => break held,
-                        Heard::Message(other) => return Err(broken(format!("unexpected first message {other:?}"))),
-                        Heard::Nothing => {}
+    ) -> Result<Vec<HeldAttempt>, DisconnectReason> {
+        let mut held_attempts = loop {
+            match self.decoder.next_frame().map_err(corrupt_data)? {
+                Some(WireItem::Frame(frame)) => {
+                    let content = self
+                        .worker_session
+                        .on_frame(self.clock.now(), frame, &mut self.results)
+                        .map_err(protocol_violation)?;
+                    match content {
+                        FrameContent::Message(ToManager::HeldAttempts { attempts: held_attempts }) => {
+                            break held_attempts;
+                        }
+                        FrameContent::Message(other) => {
+                            return Err(protocol_violation(format!("unexpected first message {other:?}")));
+                        }
+                        FrameContent::Heartbeat => {}
                     }
                 }
-                Some(Received::Goodbye) => return Err(End::Broken("the agent closed the session".to_owned())),
+                Some(WireItem::Goodbye) => {
+                    return Err(DisconnectReason::SessionFailed("the agent closed the session".to_owned()));
+                }
                 None => {
-                    checked(reader.read_buf(self.decoder.room(READ_BYTES)).await)?;
+                    check_transfer(reader.read_buf(self.decoder.read_buffer(READ_BUFFER_BYTES)).await)?;
                 }
             }
         };
-        if held.len() > MAX_HELD {
-            return Err(broken(format!("the agent reported too many attempts ({})", held.len())));
+        if held_attempts.len() > MAX_HELD_ATTEMPTS {
+            return Err(protocol_violation(format!("the agent reported too many attempts ({})", held_attempts.len())));
         }
-        for Held { attempt, state, from, .. } in &mut held {
-            let have = Some(spool.part_bytes(*attempt)).filter(|have| have >= from);
-            self.have.insert(*attempt, have);
-            // If the attempt has finished, its task may already have its result, and nothing is lost.
-            if have.is_none() && *state == HeldState::Runs {
-                *state = HeldState::Stops;
+        for HeldAttempt { attempt, state, first_offset, .. } in &mut held_attempts {
+            let stored_bytes = Some(spool.partial_bytes(*attempt)).filter(|stored_bytes| stored_bytes >= first_offset);
+            self.stored_bytes.insert(*attempt, stored_bytes);
+            // Only a running attempt is marked as stopping. If the attempt has finished, its task may already have the
+            // full result.
+            if stored_bytes.is_none() && *state == HeldAttemptState::Running {
+                *state = HeldAttemptState::Stopping;
             }
         }
-        Ok(held)
+        Ok(held_attempts)
     }
 
-    /// Queues commands while disconnected. Returns when the manager gives up on the worker.
-    pub(crate) async fn given_up(&mut self) {
+    /// Queues commands while disconnected. Returns when the manager closes the session.
+    pub(crate) async fn wait_for_close(&mut self) {
         while let Some(commands) = self.commands.recv().await {
             for command in commands {
                 match command {
-                    WorkerCommand::GiveUp => return,
-                    command => self.waiting.push_back(command),
+                    WorkerCommand::CloseSession => return,
+                    command => self.pending_commands.push_back(command),
                 }
             }
         }
@@ -315,25 +343,25 @@ impl Connection {
 
     fn send(&mut self, mut message: ToAgent) {
         match &mut message {
-            ToAgent::Acknowledge { attempt } => self.offers.withdraw(*attempt),
-            ToAgent::Slots { slots } => self.results.allow_slots(*slots),
-            ToAgent::Job { work, .. } => add_setup(work, self.setup.as_deref()),
+            ToAgent::Acknowledge { attempt } => self.offered_files.withdraw(*attempt),
+            ToAgent::SetSlots { slots } => self.results.raise_limit_for_slots(*slots),
+            ToAgent::DefineJob { payload, .. } => prepend_host_setup(payload, self.host_setup.as_deref()),
             _ => {}
         }
-        let said = self.state.say(&message, &mut self.results);
-        said.expect("jobs were checked against the bound before the batch began");
+        let result = self.worker_session.send(&message, &mut self.results);
+        result.expect("job sizes were validated before the batch started");
     }
 
-    /// Sends a task's input files, then its start message.
-    async fn start(&mut self, FullStart { message, sets, check }: FullStart) {
+    /// Sends the listings of a task's input files, followed by its start message.
+    async fn send_start(&mut self, PreparedStart { message, file_sets, check }: PreparedStart) {
         let ToAgent::Start { attempt, .. } = message else { return };
         if let Err(error) = codec::encode(&message) {
-            // The agent does not know this attempt, so it is failed locally.
+            // The agent never learns of this attempt, so fail it locally.
             return self.emit_failed(attempt, format!("cannot send the task's arguments: {error}")).await;
         }
-        for (set, listing) in sets {
-            for files in self.offers.offer(attempt, set, listing) {
-                self.send(files);
+        for (set, listing) in file_sets {
+            for files_message in self.offered_files.offer(attempt, set, listing) {
+                self.send(files_message);
             }
         }
         self.send(message);
@@ -342,68 +370,70 @@ impl Connection {
         }
     }
 
-    fn send_piece(&mut self, stream: u64, piece: Piece) {
-        match piece {
-            Ok(piece) => {
-                let end = codec::encode(&ToAgent::Piece { stream, failure: None }).expect("a few bytes");
-                self.state.session.send_bulk(stream, piece.into(), end);
+    fn send_chunk(&mut self, stream: u64, chunk: ChunkResult) {
+        match chunk {
+            Ok(chunk) => {
+                let trailer = codec::encode(&ToAgent::BlobChunkSent { stream, failure: None })
+                    .expect("the message is far below the size limit");
+                self.worker_session.session.send_bulk(stream, chunk.into(), trailer);
             }
             Err(failure) => {
                 let failure = Some(failure.to_string().chars().take(MAX_REASON_CHARS).collect());
-                self.send(ToAgent::Piece { stream, failure });
+                self.send(ToAgent::BlobChunkSent { stream, failure });
             }
         }
     }
 
-    /// Handles all frames that are complete.
-    async fn receive(&mut self, last_liveness: &mut Timestamp) -> Result<(), End> {
+    /// Handles all complete frames in the read buffer, and forwards their messages to the driver.
+    async fn process_received(&mut self, last_liveness_report: &mut Timestamp) -> Result<(), DisconnectReason> {
         let mut messages = Vec::new();
-        let mut frames = 0;
-        let received = self.take_frames(&mut messages, &mut frames, last_liveness).await;
+        let mut frame_count = 0;
+        let result = self.decode_frames(&mut messages, &mut frame_count, last_liveness_report).await;
         self.emit_messages(&mut messages).await;
-        received?;
-        // Only complete frames count as liveness.
-        if frames > 0 && self.now().since(*last_liveness) >= LIVENESS_INTERVAL {
-            *last_liveness = self.now();
+        result?;
+        // Only complete frames prove that the agent is alive.
+        if frame_count > 0 && self.now().since(*last_liveness_report) >= LIVENESS_REPORT_INTERVAL {
+            *last_liveness_report = self.now();
             let traffic = take(&mut self.traffic);
-            self.emit(HostEvent::Heard { worker: self.worker, traffic }).await;
+            self.emit(HostEvent::Heartbeat { worker: self.worker, traffic }).await;
         }
         Ok(())
     }
 
-    /// Takes all complete frames, and collects the messages for the driver.
-    async fn take_frames(
+    /// Decodes all complete frames, and collects the messages for the driver in `messages`.
+    async fn decode_frames(
         &mut self,
         messages: &mut Vec<ToManager>,
-        frames: &mut u32,
-        last_liveness: &mut Timestamp,
-    ) -> Result<(), End> {
-        while let Some(received) = self.decoder.next_frame().map_err(damaged)? {
-            *frames += 1;
-            let Received::Frame(frame) = received else {
-                return Err(End::Broken("the agent closed the session".to_owned()));
+        frame_count: &mut u32,
+        last_liveness_report: &mut Timestamp,
+    ) -> Result<(), DisconnectReason> {
+        while let Some(item) = self.decoder.next_frame().map_err(corrupt_data)? {
+            *frame_count += 1;
+            let WireItem::Frame(frame) = item else {
+                return Err(DisconnectReason::SessionFailed("the agent closed the session".to_owned()));
             };
-            let heard = self.state.on_frame(self.clock.now(), frame, &mut self.results).map_err(broken)?;
+            let content =
+                self.worker_session.on_frame(self.clock.now(), frame, &mut self.results).map_err(protocol_violation)?;
             if let Some((attempt, error)) = self.results.take_storage_error() {
-                // `CannotKeep` may end the batch, so the messages before it are passed on first.
+                // `StoreFailed` may stop the batch, so forward the preceding messages first.
                 self.emit_messages(messages).await;
-                self.emit(HostEvent::CannotKeep { attempt, error }).await;
+                self.emit(HostEvent::StoreFailed { attempt, error }).await;
             }
-            match heard {
-                Heard::Message(ToManager::Want { stream, blob, offset, bytes }) => {
-                    self.offers.ask(stream, blob, offset, bytes).map_err(broken)?;
+            match content {
+                FrameContent::Message(ToManager::RequestBlobChunk { stream, blob, offset, bytes }) => {
+                    self.offered_files.queue_request(stream, blob, offset, bytes).map_err(protocol_violation)?;
                 }
-                Heard::Message(message) => {
+                FrameContent::Message(message) => {
                     if let ToManager::Recalled { attempt } = message {
-                        self.offers.withdraw(attempt);
+                        self.offered_files.withdraw(attempt);
                     }
                     messages.push(message);
-                    *last_liveness = self.now();
+                    *last_liveness_report = self.now();
                     if messages.len() >= MAX_MESSAGES_PER_EVENT {
                         self.emit_messages(messages).await;
                     }
                 }
-                Heard::Nothing => {}
+                FrameContent::Heartbeat => {}
             }
         }
         Ok(())
@@ -411,14 +441,18 @@ impl Connection {
 
     /// Fails an attempt on behalf of the agent.
     async fn emit_failed(&self, attempt: AttemptId, reason: String) {
-        let message = ToManager::Finished { attempt, outcome: Outcome::failed(reason), process: None };
-        self.emit(HostEvent::Messages { worker: self.worker, messages: vec![message], traffic: Traffic::default() })
-            .await;
+        let message = ToManager::Finished { attempt, outcome: AttemptOutcome::failed(reason), process: None };
+        self.emit(HostEvent::Messages {
+            worker: self.worker,
+            messages: vec![message],
+            traffic: HostTraffic::default(),
+        })
+        .await;
     }
 
-    /// Forwards the collected messages to the driver. Results are written first, before anything acknowledges them.
+    /// Forwards the collected messages to the driver. Flushes results first, because the driver may acknowledge them.
     async fn emit_messages(&mut self, messages: &mut Vec<ToManager>) {
-        self.results.settle();
+        self.results.flush();
         if !messages.is_empty() {
             let messages = take(messages);
             let traffic = take(&mut self.traffic);
@@ -432,49 +466,50 @@ impl Connection {
     }
 }
 
-/// Puts a host's own setup before the job's.
-fn add_setup(work: &mut Work, setup: Option<&str>) {
-    if let (Work::Command(job), Some(setup)) = (work, setup) {
-        let own = job.setup.take().map_or_else(Vec::new, |own| own.0);
-        job.setup = Some(Secret([setup.as_bytes(), SETUP_CHECK, &own].concat()));
+/// Prepends the host's setup command to that of a command job.
+fn prepend_host_setup(payload: &mut JobPayload, host_setup: Option<&str>) {
+    if let (JobPayload::Command(job), Some(host_setup)) = (payload, host_setup) {
+        let job_setup = job.setup.take().map_or_else(Vec::new, |job_setup| job_setup.0);
+        job.setup = Some(Secret([host_setup.as_bytes(), SETUP_STATUS_CHECK, &job_setup].concat()));
     }
 }
 
-/// True if the job, with the host's setup added, fits into a message to an agent.
-pub(crate) fn fits_in_message(work: &Work, setup: Option<&str>) -> bool {
-    let mut work = work.clone();
-    add_setup(&mut work, setup);
-    codec::encode(&ToAgent::Job { job: JobId(0), work }).is_ok()
+/// Returns true if the job still fits in one message after the host's setup command is added.
+pub(crate) fn fits_in_message(payload: &JobPayload, host_setup: Option<&str>) -> bool {
+    let mut payload = payload.clone();
+    prepend_host_setup(&mut payload, host_setup);
+    codec::encode(&ToAgent::DefineJob { job: JobId(0), payload }).is_ok()
 }
 
-fn checked(transferred: io::Result<usize>) -> Result<usize, End> {
-    match transferred {
-        Ok(0) => Err(End::Lost("connection closed".to_owned())),
+/// Converts the result of a read or write. Zero bytes means that the connection was closed.
+fn check_transfer(result: io::Result<usize>) -> Result<usize, DisconnectReason> {
+    match result {
+        Ok(0) => Err(DisconnectReason::Lost("connection closed".to_owned())),
         Ok(length) => Ok(length),
-        Err(error) => Err(broke(error)),
+        Err(error) => Err(connection_lost(error)),
     }
 }
 
-fn broke(error: impl std::fmt::Display) -> End {
-    End::Lost(format!("connection lost: {error}"))
+fn connection_lost(error: impl std::fmt::Display) -> DisconnectReason {
+    DisconnectReason::Lost(format!("connection lost: {error}"))
 }
 
-fn broken(error: impl std::fmt::Display) -> End {
-    End::Broken(format!("protocol violation: {error}"))
+fn protocol_violation(error: impl std::fmt::Display) -> DisconnectReason {
+    DisconnectReason::SessionFailed(format!("protocol violation: {error}"))
 }
 
-/// Ends a connection that delivered corrupt bytes. Their content is retransmitted on the next connection.
-fn damaged(error: impl std::fmt::Display) -> End {
-    End::Lost(format!("received corrupt data: {error}"))
+/// Treats corrupt data as a lost connection, so that the data is retransmitted after reconnecting.
+fn corrupt_data(error: impl std::fmt::Display) -> DisconnectReason {
+    DisconnectReason::Lost(format!("received corrupt data: {error}"))
 }
 
-impl End {
-    /// Describes the end for the user. The text is empty if titan itself stopped.
-    pub(crate) fn reason(&self) -> String {
+impl DisconnectReason {
+    /// Returns a message for the user, which is empty if Titan itself is shutting down.
+    pub(crate) fn message(&self) -> String {
         match self {
-            Self::Lost(reason) | Self::Broken(reason) => reason.clone(),
-            Self::GivenUp => "heartbeat timed out".to_owned(),
-            Self::Stopped => String::new(),
+            Self::Lost(reason) | Self::SessionFailed(reason) => reason.clone(),
+            Self::ClosedByManager => "heartbeat timed out".to_owned(),
+            Self::Shutdown => String::new(),
         }
     }
 }

@@ -1,57 +1,61 @@
-//! The last step of a batch: waiting, up to a deadline, until each host's task has told its agent to exit.
+//! The last step of a run: waiting, up to a deadline, for the host supervisors to shut down their agents.
 //!
-//! An agent that is not reached by then exits when its lease expires.
+//! An agent that cannot be reached in time exits when its lease expires.
 
 use std::convert::Infallible;
 use std::time::Duration;
 
-use titan_store::ending::{Ending, Endings};
+use titan_store::shutdown::{ShutdownReason, ShutdownReceiver};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::messages::HostEvent;
-use super::{Driver, resume_panic};
+use super::{BatchDriver, propagate_panic};
 
-/// Time to reach the hosts, counted from the request to stop, or from the end of the batch if there was none.
-const TIMEOUT: Duration = Duration::from_secs(5);
-/// Time to reach the hosts that remains however long the tasks took to stop. It allows one more login.
-const MIN_TIMEOUT: Duration = Duration::from_millis(2_500);
-/// Time to reach the hosts after a second signal.
-const HURRIED_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time allowed for reaching the hosts. It starts at the stop request, or at the end of the batch if there was no
+/// request.
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Minimum time allowed for reaching the hosts, however long the tasks took to stop. It is enough for one more login.
+const MIN_DISCONNECT_TIMEOUT: Duration = Duration::from_millis(2_500);
+/// Time allowed for reaching the hosts after a second signal.
+const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns the time at which titan stops waiting for its hosts. Host tasks keep reconnecting while tasks stop, so that time
-/// counts: otherwise an unreachable host would be waited for twice.
+/// Returns the time at which Titan stops waiting for its hosts.
+///
+/// The time spent stopping tasks counts toward the timeout, because supervisors keep reconnecting during that time.
+/// Otherwise Titan would wait twice for an unreachable host.
 pub(super) fn deadline(now: Instant, stop_requested_at: Option<Instant>) -> Instant {
-    (stop_requested_at.unwrap_or(now) + TIMEOUT).max(now + MIN_TIMEOUT)
+    (stop_requested_at.unwrap_or(now) + DISCONNECT_TIMEOUT).max(now + MIN_DISCONNECT_TIMEOUT)
 }
 
-/// Empties the channel on which host tasks would otherwise block.
+/// Drains the event channel, so that supervisors do not block on it. Never returns.
 pub(super) async fn discard_events(events: &mut mpsc::Receiver<HostEvent>) -> Infallible {
     while events.recv().await.is_some() {}
     std::future::pending().await
 }
 
-impl Driver<'_> {
-    /// Waits until all host tasks have finished or the deadline has passed. A second signal, before (`is_hurried`) or during
-    /// the wait, shortens it.
+impl BatchDriver<'_> {
+    /// Waits until all supervisors have exited or the deadline has passed.
+    ///
+    /// A second signal shortens the wait. `is_aborted` is true if that signal has already arrived.
     pub(super) async fn wait_for_disconnect(
         &mut self,
-        mut hosts: JoinSet<()>,
+        mut join_set: JoinSet<()>,
         deadline: Instant,
-        is_hurried: bool,
-        endings: &mut Endings,
+        is_aborted: bool,
+        shutdown: &mut ShutdownReceiver,
     ) {
-        let is_interrupted = self.recorder.ended.ending.is_some();
-        let hurry = async {
-            // A terminal that is closed may send SIGHUP twice.
-            while !is_hurried && endings.next().await == Ending::Hangup {}
-            sleep(HURRIED_TIMEOUT).await;
+        let is_interrupted = self.core.report.shutdown_reason.is_some();
+        let abort_timer = async {
+            // Closing a terminal may send SIGHUP twice.
+            while !is_aborted && shutdown.next().await == ShutdownReason::Hangup {}
+            sleep(ABORT_TIMEOUT).await;
         };
         tokio::select! {
-            () = async { while hosts.join_next().await.map(resume_panic).is_some() {} } => {}
-            never = discard_events(&mut self.inputs.hosts) => match never {},
-            () = hurry, if is_interrupted => {}
+            () = async { while join_set.join_next().await.map(propagate_panic).is_some() {} } => {}
+            never = discard_events(&mut self.inputs.host_events) => match never {},
+            () = abort_timer, if is_interrupted => {}
             () = sleep_until(deadline) => {}
         }
     }
@@ -62,13 +66,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn time_spent_stopping_tasks_counts_towards_the_timeout_down_to_its_minimum() {
+    fn time_spent_stopping_tasks_shortens_timeout_to_minimum() {
         let requested_at = Instant::now();
         let remaining_after = |seconds| {
             let now = requested_at + Duration::from_secs(seconds);
             deadline(now, Some(requested_at)) - now
         };
-        assert_eq!([0, 1, 6, 60].map(remaining_after), [TIMEOUT, Duration::from_secs(4), MIN_TIMEOUT, MIN_TIMEOUT]);
-        assert_eq!(deadline(requested_at, None) - requested_at, TIMEOUT);
+        assert_eq!(
+            [0, 1, 6, 60].map(remaining_after),
+            [DISCONNECT_TIMEOUT, Duration::from_secs(4), MIN_DISCONNECT_TIMEOUT, MIN_DISCONNECT_TIMEOUT]
+        );
+        assert_eq!(deadline(requested_at, None) - requested_at, DISCONNECT_TIMEOUT);
     }
 }

@@ -1,163 +1,183 @@
-//! Applies the manager's effects that involve agents, and forwards the others to the recorder.
+//! Performs the manager's effects that involve agents, and forwards all others to the
+//! [`BatchCore`](super::batch_core::BatchCore).
 
-use titan_manager::journal::{Entry, Identity};
-use titan_manager::{Effect, Event, Lifecycle, Record, TaskEnd, WorkerId};
+use titan_manager::journal::{JournalEntry, TaskIdentity};
+use titan_manager::{ManagerEffect, ManagerEvent, ManagerRecord, TaskLifecycle, TaskOutcome, WorkerId};
 use titan_project::files::check::OutputCheck;
 use titan_proto::files::BlobId;
 use titan_proto::id::{AttemptId, TaskId};
-use titan_proto::message::{Outcome, Part, ResultSummary, ToAgent, ToManager};
+use titan_proto::message::{AttemptOutcome, ResultSummary, TaskPayload, ToAgent, ToManager};
 
-use super::Driver;
+use super::BatchDriver;
 use super::messages::WorkerCommand;
-use super::staging::{StagedStart, Start};
+use super::staging::{StagedAttempt, StagingRequest};
 
-impl Driver<'_> {
-    pub(super) fn apply(&mut self, effect: Effect) {
+impl BatchDriver<'_> {
+    pub(super) fn apply_effect(&mut self, effect: ManagerEffect) {
         match effect {
-            Effect::Send { worker, message } => {
-                self.notify_message(worker, true, &message);
-                self.send(worker, message);
+            ManagerEffect::Send { worker, message } => {
+                self.trace_message(worker, true, &message);
+                self.send_to_worker(worker, message);
             }
-            Effect::EndSession { worker } => {
-                if let Some(mut connected) = self.connections.remove(&worker) {
-                    connected.outbox.push(WorkerCommand::GiveUp);
-                    let _ = connected.commands.send(connected.outbox);
+            ManagerEffect::CloseSession { worker } => {
+                if let Some(mut handle) = self.workers.remove(&worker) {
+                    handle.outbox.push(WorkerCommand::CloseSession);
+                    let _ = handle.commands.send(handle.outbox);
                 }
             }
-            // The job stays open in the log, so that `titan resume` looks for the tasks that could not be created.
-            Effect::Record(Record::Closed { .. }) if self.recorder.ended.feed_error.is_some() => {}
+            // After a feed error, leave the job open in the journal, so that `titan resume` tries to create the
+            // remaining tasks.
+            ManagerEffect::Record(ManagerRecord::JobClosed { .. }) if self.core.report.feed_error.is_some() => {}
             effect => {
-                if let Effect::Record(Record::Appended { first, values, .. }) = &effect {
-                    self.sources[first.job.0 as usize].append(values);
+                if let ManagerEffect::Record(ManagerRecord::ValuesAppended { first_task, values, .. }) = &effect {
+                    self.job_tasks[first_task.job.0 as usize].append(values);
                 }
-                if let Effect::Deliver(TaskEnd { task, state: Lifecycle::Completed, has_result: true, .. }) = effect {
-                    self.unstored = 0;
+                if let ManagerEffect::Deliver(TaskOutcome {
+                    task,
+                    state: TaskLifecycle::Completed,
+                    has_result: true,
+                    ..
+                }) = effect
+                {
+                    self.consecutive_store_failures = 0;
                     if self.settings.has_checkpoints {
                         self.staging.checkpoints().remove(task);
                     }
                 }
-                if let Some(notification) = self.recorder.apply(effect, None) {
+                if let Some(notification) = self.core.apply_effect(effect, None) {
                     self.notify(&notification);
                 }
             }
         }
     }
 
-    /// Handles a command's task that staging has prepared, unless its attempt was stopped meanwhile.
-    pub(super) fn on_staged(&mut self, staged: StagedStart) {
+    /// Dispatches an attempt whose staging has finished, unless the attempt was withdrawn in the meantime.
+    pub(super) fn on_staged(&mut self, staged: StagedAttempt) {
         if self.staging.withdraw(staged.attempt) {
-            self.on_ready(staged);
-            self.apply_due(self.recorder.clock.now());
+            self.dispatch_staged(staged);
+            self.apply_ready_effects(self.core.clock.now());
         }
     }
 
-    fn on_ready(&mut self, staged: StagedStart) {
-        let StagedStart { worker, attempt, task, identities, start } = staged;
-        match start {
-            Ok(_) if self.is_up_to_date(task, &identities) => self.answer_done(worker, attempt),
-            Ok(start) => self.pass_on(worker, WorkerCommand::Start(start)),
-            Err(error) => self.answer_ended(worker, attempt, Outcome::failed(error.to_string())),
+    fn dispatch_staged(&mut self, staged: StagedAttempt) {
+        let StagedAttempt { worker, attempt, task, identities, prepared } = staged;
+        match prepared {
+            Ok(_) if self.try_reuse_outputs(task, &identities) => self.complete_without_running(worker, attempt),
+            Ok(prepared) => self.queue_command(worker, WorkerCommand::Start(prepared)),
+            Err(error) => self.inject_outcome(worker, attempt, AttemptOutcome::failed(error.to_string())),
         }
     }
 
-    /// Returns true if the task's outputs already exist. Records the first of its identities.
-    fn is_up_to_date(&mut self, task: TaskId, identities: &[BlobId]) -> bool {
-        let identity = identities.first().copied().map(Identity::of);
-        self.recorder.journal.append(identity.map(|identity| Entry::Identified { task, identity }), None);
-        self.settings.reuse.take(task, identities, self.sources[task.job.0 as usize].follows())
+    /// Journals the task's primary identity. Returns true if the outputs of an earlier batch are reused, so that the
+    /// task need not run.
+    fn try_reuse_outputs(&mut self, task: TaskId, identities: &[BlobId]) -> bool {
+        let identity = identities.first().copied().map(TaskIdentity::from_sha256);
+        self.core.journal.append(identity.map(|identity| JournalEntry::TaskIdentified { task, identity }), None);
+        self.settings.reuse.try_reuse(task, identities, self.job_tasks[task.job.0 as usize].order_only_dependencies())
     }
 
-    /// Reports a task as completed without running it.
-    fn answer_done(&mut self, worker: WorkerId, attempt: AttemptId) {
-        let nothing = ResultSummary { bytes: 0, crc: crc32fast::hash(b""), compute_us: 0 };
-        self.answer_ended(worker, attempt, Outcome::Completed(nothing));
+    /// Reports an attempt as completed with an empty result.
+    fn complete_without_running(&mut self, worker: WorkerId, attempt: AttemptId) {
+        let empty_result = ResultSummary { bytes: 0, crc: crc32fast::hash(b""), compute_us: 0 };
+        self.inject_outcome(worker, attempt, AttemptOutcome::Completed(empty_result));
     }
 
-    fn answer_ended(&mut self, worker: WorkerId, attempt: AttemptId, outcome: Outcome) {
-        self.answer(worker, ToManager::Finished { attempt, outcome, process: None });
+    fn inject_outcome(&mut self, worker: WorkerId, attempt: AttemptId, outcome: AttemptOutcome) {
+        self.inject_message(worker, ToManager::Finished { attempt, outcome, process: None });
     }
 
-    /// Answers the manager on behalf of a worker that has not received the attempt yet.
-    fn answer(&mut self, worker: WorkerId, message: ToManager) {
-        self.recorder.push(Event::Message { worker, message });
+    /// Sends the manager a message on behalf of a worker that has not received the attempt.
+    fn inject_message(&mut self, worker: WorkerId, message: ToManager) {
+        self.core.push_event(ManagerEvent::Message { worker, message });
     }
 
-    /// Sends a message to a worker. An attempt that the worker has not received yet is stopped locally instead.
-    fn send(&mut self, worker: WorkerId, message: ToAgent) {
+    /// Sends a message to a worker. A message that stops an attempt is handled locally if the attempt is still being
+    /// staged.
+    fn send_to_worker(&mut self, worker: WorkerId, message: ToAgent) {
         match message {
-            ToAgent::Start { attempt, task, tried, part: Part::OfJob } => self.start(worker, attempt, task, tried),
+            ToAgent::Start { attempt, task, attempt_count, payload: TaskPayload::JobKernel } => {
+                self.start_attempt(worker, attempt, task, attempt_count);
+            }
             ToAgent::Recall { attempt } if self.staging.withdraw(attempt) => {
-                self.answer(worker, ToManager::Recalled { attempt });
+                self.inject_message(worker, ToManager::Recalled { attempt });
             }
             ToAgent::Cancel { attempt } | ToAgent::Retire { attempt } if self.staging.withdraw(attempt) => {
-                self.answer_ended(worker, attempt, Outcome::Cancelled);
+                self.inject_outcome(worker, attempt, AttemptOutcome::Cancelled);
             }
             ToAgent::Adopt { attempt, task, .. } => {
-                self.recorder.sink.begun(attempt, task);
-                let files = self.sources[task.job.0 as usize].files(task.index).unwrap_or_default();
+                self.core.sink.on_attempt_started(attempt, task);
+                let files = self.job_tasks[task.job.0 as usize].files(task.index).unwrap_or_default();
                 let check = OutputCheck::new(&files);
-                self.pass_on(worker, WorkerCommand::Adopt { attempt, task, check });
+                self.queue_command(worker, WorkerCommand::Adopt { attempt, task, check });
             }
-            ToAgent::Slots { slots } => {
-                self.connections.get_mut(&worker).into_iter().for_each(|connected| connected.slots = slots);
-                self.reserve_descriptors();
-                self.pass_on(worker, WorkerCommand::Send(ToAgent::Slots { slots }));
+            ToAgent::SetSlots { slots } => {
+                self.workers.get_mut(&worker).into_iter().for_each(|handle| handle.slots = slots);
+                self.raise_fd_limit();
+                self.queue_command(worker, WorkerCommand::Send(ToAgent::SetSlots { slots }));
             }
-            message => self.pass_on(worker, WorkerCommand::Send(message)),
+            message => self.queue_command(worker, WorkerCommand::Send(message)),
         }
     }
 
-    fn pass_on(&mut self, worker: WorkerId, command: WorkerCommand) {
-        if let Some(connected) = self.connections.get_mut(&worker) {
-            connected.outbox.push(command);
+    fn queue_command(&mut self, worker: WorkerId, command: WorkerCommand) {
+        if let Some(handle) = self.workers.get_mut(&worker) {
+            handle.outbox.push(command);
         }
     }
 
-    /// Writes the records of the last events, then sends the messages that follow from them. If the write fails,
-    /// nothing is sent. Sending fails only if a connection has just ended, and then `HostEvent::Lost` follows.
-    pub(super) fn send_out(&mut self) {
-        // Until a request is committed, the next manager might not know about the messages that it caused.
-        if !self.recorder.flush() || !self.uncommitted.is_empty() {
+    /// Flushes the journal, then sends the queued commands to the workers. Sends nothing if the flush fails.
+    ///
+    /// Send errors are ignored: they occur only if a connection has just ended, and `HostEvent::SessionLost` then
+    /// follows.
+    pub(super) fn flush_outboxes(&mut self) {
+        // Hold the commands until all requests are committed. Otherwise the next manager might not know about the
+        // request that caused them.
+        if !self.core.flush() || !self.uncommitted_requests.is_empty() {
             return;
         }
-        for connected in self.connections.values_mut().filter(|connected| !connected.outbox.is_empty()) {
-            let _ = connected.commands.send(std::mem::take(&mut connected.outbox));
+        for handle in self.workers.values_mut().filter(|handle| !handle.outbox.is_empty()) {
+            let _ = handle.commands.send(std::mem::take(&mut handle.outbox));
         }
     }
 
-    /// Stages a task and sends its start to the worker.
-    fn start(&mut self, worker: WorkerId, attempt: AttemptId, task: TaskId, tried: u32) {
-        let superseded = self.services.superseded.remove(&attempt);
-        let Some(connected) = self.connections.get(&worker) else { return };
-        let is_local = connected.is_local;
-        let is_serial = connected.slots == 1;
-        self.recorder.sink.begun(attempt, task);
-        let source = superseded.as_ref().unwrap_or(&self.sources[task.job.0 as usize]);
-        let identity = source.identity(task.index);
-        let files = source.files(task.index);
-        match source.part(task.index) {
-            Part::Command(command) => {
-                let has_shared_inputs = source.has_shared_inputs();
-                let start = Start {
+    /// Stages an attempt, and sends its start message to the worker.
+    fn start_attempt(&mut self, worker: WorkerId, attempt: AttemptId, task: TaskId, attempt_count: u32) {
+        let previous_version = self.services.superseded_starts.remove(&attempt);
+        let Some(handle) = self.workers.get(&worker) else { return };
+        let is_local = handle.is_local;
+        let is_serial = handle.slots == 1;
+        self.core.sink.on_attempt_started(attempt, task);
+        let job_tasks = previous_version.as_ref().unwrap_or(&self.job_tasks[task.job.0 as usize]);
+        let identity = job_tasks.identity(task.index);
+        let files = job_tasks.files(task.index);
+        match job_tasks.payload(task.index) {
+            TaskPayload::Command(command) => {
+                let has_shared_inputs = job_tasks.has_shared_inputs();
+                let request = StagingRequest {
                     worker,
                     is_local,
                     is_serial,
                     attempt,
                     task,
-                    tried,
+                    attempt_count,
                     command,
                     files,
                     has_shared_inputs,
                     identity,
                 };
-                if let Some(staged) = self.staging.begin(start) {
-                    self.on_ready(staged);
+                if let Some(staged) = self.staging.stage(request) {
+                    self.dispatch_staged(staged);
                 }
             }
-            _ if files.is_ok() && self.is_up_to_date(task, identity.as_slice()) => self.answer_done(worker, attempt),
-            part => match files {
-                Ok(_) => self.pass_on(worker, WorkerCommand::Send(ToAgent::Start { attempt, task, tried, part })),
-                Err(error) => self.answer_ended(worker, attempt, Outcome::failed(error.to_string())),
+            _ if files.is_ok() && self.try_reuse_outputs(task, identity.as_slice()) => {
+                self.complete_without_running(worker, attempt);
+            }
+            payload => match files {
+                Ok(_) => self.queue_command(
+                    worker,
+                    WorkerCommand::Send(ToAgent::Start { attempt, task, attempt_count, payload }),
+                ),
+                Err(error) => self.inject_outcome(worker, attempt, AttemptOutcome::failed(error.to_string())),
             },
         }
     }

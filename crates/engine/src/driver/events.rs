@@ -1,239 +1,266 @@
-//! Turns host events, new tasks and the progress of the log into events for the manager.
+//! Turns host events, new tasks and the progress of the journal and sinks into manager events.
 
 use std::io;
 
-use titan_agent::descriptors;
-use titan_config::text::cut;
+use titan_agent::fd_limit;
+use titan_config::text::truncate_chars;
 use titan_launch::LaunchErrorKind;
-use titan_manager::journal::{Aside, Traffic};
-use titan_manager::{Event, WorkerId};
+use titan_manager::journal::{HostTraffic, TimelineEvent};
+use titan_manager::{ManagerEvent, WorkerId};
 use titan_proto::id::AttemptId;
 use titan_proto::message::{MAX_REASON_CHARS, ToManager};
 use titan_proto::time::Timestamp;
 
+use super::batch_core::IoProgress;
 use super::messages::HostEvent;
 use super::notification::Notification;
-use super::recorder::Progress;
-use super::{Connected, Driver};
+use super::{BatchDriver, WorkerHandle};
 use crate::sinks::{SinkEvent, is_disk_unwritable};
-use crate::tasks::feed::Fed;
+use crate::tasks::feed::FeedEvent;
 
-/// After this many consecutive results that cannot be stored, no more tasks start.
-const MAX_UNSTORED: u32 = 3;
-/// Likewise after this many results in total that are left to a resume.
-const MAX_UNDELIVERED: u32 = 1_000;
+/// The batch halts after this many consecutive failures to store a result.
+const MAX_CONSECUTIVE_STORE_FAILURES: u32 = 3;
+/// The batch halts once this many results are deferred to a resume.
+const MAX_UNDELIVERED_RESULTS: u32 = 1_000;
 
-impl Driver<'_> {
-    /// Handles a group of host events with one timestamp. Those that follow the end of the batch are dropped.
+impl BatchDriver<'_> {
+    /// Handles a batch of host events with a single timestamp. Drops any events that remain when the run finishes.
     pub(super) fn on_host_events(&mut self, events: &mut Vec<HostEvent>) {
-        let now = self.recorder.clock.now();
+        let now = self.core.clock.now();
         for event in events.drain(..) {
-            if !self.is_over() {
+            if !self.is_finished() {
                 self.on_host_event(now, event);
             }
         }
     }
 
-    pub(super) fn on_progress(&mut self, progress: Progress) {
-        if let Progress::Sink(SinkEvent::Committed { outcome: Err(error), .. } | SinkEvent::Stalled(error)) = &progress
-            && self.recorder.sink.can_deliver_later
-            && self.recorder.undelivered.is_none()
+    pub(super) fn on_progress(&mut self, progress: IoProgress) {
+        if let IoProgress::Sink(SinkEvent::Committed { result: Err(error), .. } | SinkEvent::Stalled(error)) = &progress
+            && self.core.sink.can_deliver_later
+            && self.core.delivery_error.is_none()
         {
-            // The other tasks may run for a long time yet.
+            // Report the error now, because the other tasks may keep the batch running for a long time.
             self.notify(&Notification::Blocked { reason: format!("cannot write output {error}; keeping the result") });
         }
-        if let Progress::Sink(SinkEvent::Stalled(_)) = progress {
-            self.recorder.sink.lift_limits();
-            self.recorder.push(Event::Halt);
+        if let IoProgress::Sink(SinkEvent::Stalled(_)) = progress {
+            self.core.sink.lift_limits();
+            self.core.push_event(ManagerEvent::Halt);
         }
-        let undelivered = match &progress {
-            Progress::Sink(SinkEvent::Committed { task, outcome: Err(error) }) => {
+        let failed_commit = match &progress {
+            IoProgress::Sink(SinkEvent::Committed { task, result: Err(error) }) => {
                 Some((*task, is_disk_unwritable(error) || error.kind() == io::ErrorKind::NotFound))
             }
             _ => None,
         };
-        self.recorder.on_progress(progress);
-        self.apply_due(self.recorder.clock.now());
+        self.core.on_progress(progress);
+        self.apply_ready_effects(self.core.clock.now());
         self.acknowledge_committed();
-        if let Some((task, affects_others)) = undelivered {
-            self.leave_for_resume(Event::Undelivered { task });
-            if affects_others {
-                self.count_unstored();
+        if let Some((task, affects_other_tasks)) = failed_commit {
+            self.defer_to_resume(ManagerEvent::CommitAborted { task });
+            if affects_other_tasks {
+                self.count_store_failure();
             }
         }
     }
 
-    /// Lets the manager give up a task whose result this machine cannot write, unless that fails the task.
-    fn leave_for_resume(&mut self, event: Event) {
-        if self.recorder.sink.can_deliver_later {
-            self.undelivered += 1;
-            // In task order, no later task could be printed.
-            if self.settings.keeps_order || self.undelivered >= MAX_UNDELIVERED {
-                self.handle(Event::Halt);
+    /// Defers a task whose result cannot be written locally until the batch is resumed. Does nothing if results cannot
+    /// be delivered later, because the task then fails instead.
+    fn defer_to_resume(&mut self, event: ManagerEvent) {
+        if self.core.sink.can_deliver_later {
+            self.undelivered_count += 1;
+            // With ordered output, no later task could be printed either.
+            if self.settings.keeps_order || self.undelivered_count >= MAX_UNDELIVERED_RESULTS {
+                self.handle_event(ManagerEvent::Halt);
             }
-            self.handle(event);
+            self.handle_event(event);
         }
     }
 
     fn on_host_event(&mut self, now: Timestamp, event: HostEvent) {
         match event {
-            HostEvent::Joined { host, worker, capacity, commands, joined, is_local, is_alone, held } => {
-                self.connections.insert(
+            HostEvent::WorkerJoined {
+                host,
+                worker,
+                capacity,
+                commands,
+                info,
+                is_local,
+                is_host_clean,
+                held_attempts,
+            } => {
+                self.workers.insert(
                     worker,
-                    Connected { host, commands, outbox: Vec::new(), is_local, slots: capacity.slots, is_away: false },
+                    WorkerHandle {
+                        host,
+                        commands,
+                        outbox: Vec::new(),
+                        is_local,
+                        slots: capacity.slots,
+                        is_disconnected: false,
+                    },
                 );
-                self.reserve_descriptors();
-                let slots = self.recorder.manager.controls().slots.get(&host).copied().unwrap_or(capacity.slots);
-                let asides = self.timeline.join(host, slots);
-                self.append_asides(asides);
-                let remarks = joined.remarks.clone();
-                self.notify(&Notification::Joined { host, joined });
-                remarks.into_iter().for_each(|text| self.warn(Aside::Warning { host, text }));
-                self.allocations.join(host, worker, &capacity);
-                self.handle_at(now, Event::WorkerJoined { host, worker, capacity, is_alone, held });
+                self.raise_fd_limit();
+                let slots = self.core.manager.controls().slot_overrides.get(&host).copied().unwrap_or(capacity.slots);
+                let timeline_events = self.timeline.set_slots(host, slots);
+                self.record_timeline_events(timeline_events);
+                let warnings = info.warnings.clone();
+                self.notify(&Notification::HostJoined { host, info });
+                warnings.into_iter().for_each(|text| self.warn(TimelineEvent::Warning { host, text }));
+                self.allocations.on_worker_joined(host, worker, &capacity);
+                self.handle_event_at(
+                    now,
+                    ManagerEvent::WorkerJoined { host, worker, capacity, is_host_clean, held_attempts },
+                );
             }
             HostEvent::Messages { worker, messages, traffic } => {
-                self.count(worker, traffic);
-                // A service's output also counts as liveness.
-                self.handle_at(now, Event::Heard { worker });
+                self.count_traffic(worker, traffic);
+                // Send an explicit heartbeat, because some messages, such as service output, never reach the manager.
+                self.handle_event_at(now, ManagerEvent::Heartbeat { worker });
                 for message in messages {
-                    if self.is_over() {
+                    if self.is_finished() {
                         return;
                     }
-                    self.notify_message(worker, false, &message);
-                    match (message, self.connections.get(&worker)) {
-                        (ToManager::Wrote { task, text, missing }, _) => {
-                            if let Err(error) = self.service_logs.write(task, &text, missing) {
-                                self.recorder.ended.unwritten.get_or_insert(error);
+                    self.trace_message(worker, false, &message);
+                    match (message, self.workers.get(&worker)) {
+                        (ToManager::ReplicaOutput { task, text, dropped_bytes }, _) => {
+                            if let Err(error) = self.service_logs.write(task, &text, dropped_bytes) {
+                                self.core.report.task_write_error.get_or_insert(error);
                             }
                         }
-                        (ToManager::Left { task, names }, Some(&Connected { host, .. })) => {
-                            self.warn(Aside::StrayProcesses { host, task, names: cut(&names, MAX_REASON_CHARS) });
+                        (ToManager::LeftoverProcesses { task, programs }, Some(&WorkerHandle { host, .. })) => {
+                            self.warn(TimelineEvent::StrayProcesses {
+                                host,
+                                task,
+                                names: truncate_chars(&programs, MAX_REASON_CHARS),
+                            });
                         }
-                        (ToManager::Kept(mut files), Some(&Connected { host, .. })) => {
-                            files.example = cut(&files.example, MAX_REASON_CHARS);
-                            self.recorder.ended.has_kept_files = true;
-                            self.append_asides(vec![Aside::KeptFiles { host, files }]);
+                        (ToManager::FilesRetained(mut files), Some(&WorkerHandle { host, .. })) => {
+                            files.largest_path = truncate_chars(&files.largest_path, MAX_REASON_CHARS);
+                            self.core.report.has_retained_files = true;
+                            self.record_timeline_events(vec![TimelineEvent::FilesRetained { host, files }]);
                         }
-                        (ToManager::Warning { text }, Some(&Connected { host, .. })) => {
-                            self.warn(Aside::Warning { host, text: cut(&text, MAX_REASON_CHARS) });
+                        (ToManager::Warning { text }, Some(&WorkerHandle { host, .. })) => {
+                            self.warn(TimelineEvent::Warning { host, text: truncate_chars(&text, MAX_REASON_CHARS) });
                         }
                         (ToManager::Checkpoint { task, .. }, _) => self.notify(&Notification::CheckpointSaved { task }),
-                        (message, _) => self.handle_at(now, Event::Message { worker, message }),
+                        (message, _) => self.handle_event_at(now, ManagerEvent::Message { worker, message }),
                     }
                 }
             }
-            HostEvent::Emptied { host } => self.handle_at(now, Event::HostEmptied { host }),
-            HostEvent::Heard { worker, traffic } => {
-                self.count(worker, traffic);
-                self.handle_at(now, Event::Heard { worker });
+            HostEvent::CleanedUp { host } => self.handle_event_at(now, ManagerEvent::HostCleanedUp { host }),
+            HostEvent::Heartbeat { worker, traffic } => {
+                self.count_traffic(worker, traffic);
+                self.handle_event_at(now, ManagerEvent::Heartbeat { worker });
             }
-            HostEvent::Lost { host, worker, reason, is_dead } => {
-                self.connections.remove(&worker);
-                self.staging.forget(worker);
-                let is_declared_dead = self.recorder.manager.controls().down.contains(&host);
+            HostEvent::SessionLost { host, worker, reason, is_dead } => {
+                self.workers.remove(&worker);
+                self.staging.withdraw_worker(worker);
+                let is_declared_dead = self.core.manager.controls().down_hosts.contains(&host);
                 let reason = if is_declared_dead { "declared dead".to_owned() } else { reason };
-                self.notify(&Notification::Lost { host, reason });
-                self.handle_at(now, Event::SessionLost { worker, is_dead });
-                if self.allocations.leave(host) {
-                    self.handle_at(now, Event::HostLater { host });
+                self.notify(&Notification::SessionLost { host, reason });
+                self.handle_event_at(now, ManagerEvent::SessionLost { worker, is_dead });
+                if self.allocations.on_worker_lost(host) {
+                    self.handle_event_at(now, ManagerEvent::HostOnDemand { host });
                 }
             }
-            HostEvent::Notification(note) => {
-                if let Notification::Away { host, .. } | Notification::Back { host } = note {
-                    let connections = self.connections.values_mut().filter(|connected| connected.host == host);
-                    connections.for_each(|connected| connected.is_away = matches!(note, Notification::Away { .. }));
+            HostEvent::Notification(notification) => {
+                if let Notification::Disconnected { host, .. } | Notification::Reconnected { host } = notification {
+                    let host_workers = self.workers.values_mut().filter(|handle| handle.host == host);
+                    host_workers.for_each(|handle| {
+                        handle.is_disconnected = matches!(notification, Notification::Disconnected { .. });
+                    });
                 }
-                self.notify(&note);
+                self.notify(&notification);
             }
-            HostEvent::Trouble { host, error } => {
-                self.notify(&Notification::Trouble { host, error });
-                self.handle_at(now, Event::StartFailed { host });
+            HostEvent::LaunchFailed { host, error } => {
+                self.notify(&Notification::LaunchFailed { host, error });
+                self.handle_event_at(now, ManagerEvent::StartFailed { host });
             }
-            HostEvent::Down { host, error } => {
-                let is_refused = matches!(error.kind, LaunchErrorKind::Permanent | LaunchErrorKind::Rejected);
-                for host in [host].into_iter().chain(self.allocations.give_up(host, is_refused)) {
-                    self.notify(&Notification::Down { host, error: error.clone() });
-                    self.handle_at(now, Event::HostDown { host });
+            HostEvent::HostDown { host, error } => {
+                let is_rejected = matches!(error.kind, LaunchErrorKind::Permanent | LaunchErrorKind::Rejected);
+                for host in [host].into_iter().chain(self.allocations.remove_failed_host(host, is_rejected)) {
+                    self.notify(&Notification::HostDown { host, error: error.clone() });
+                    self.handle_event_at(now, ManagerEvent::HostDown { host });
                 }
             }
-            HostEvent::CannotKeep { attempt, error } => self.on_unstored(attempt, error),
+            HostEvent::StoreFailed { attempt, error } => self.on_store_failed(attempt, error),
         }
     }
 
-    /// Each incomplete result may hold a spool file open, so titan needs enough file descriptors.
-    pub(super) fn reserve_descriptors(&self) {
-        let slots = self.connections.values().map(|connected| u64::from(connected.slots)).sum();
-        descriptors::make_room(slots, u64::from(titan_manager::MAX_DEPTH));
+    /// Raises the file descriptor limit to match the number of slots, because each partial result may hold a spool file
+    /// open.
+    pub(super) fn raise_fd_limit(&self) {
+        let slots = self.workers.values().map(|handle| u64::from(handle.slots)).sum();
+        fd_limit::raise_for_tasks(slots, u64::from(titan_manager::MAX_QUEUE_DEPTH));
     }
 
-    /// Shows a warning once per batch, and logs it for those who attach later.
-    fn warn(&mut self, warning: Aside) {
+    /// Shows a warning once per batch, and journals it for clients that attach later.
+    fn warn(&mut self, warning: TimelineEvent) {
         if self.warnings.insert(&warning) {
-            Notification::of_warning(&warning).iter().for_each(|notification| self.notify(notification));
-            self.append_asides(vec![warning]);
+            Notification::from_warning(&warning).iter().for_each(|notification| self.notify(notification));
+            self.record_timeline_events(vec![warning]);
         }
     }
 
-    fn on_unstored(&mut self, attempt: AttemptId, error: io::Error) {
+    fn on_store_failed(&mut self, attempt: AttemptId, error: io::Error) {
         if self.settings.has_single_output {
-            return self.recorder.fail(error);
+            return self.core.fail(error);
         }
-        self.recorder.note_undelivered(error);
-        self.leave_for_resume(Event::Unstored { attempt });
-        self.count_unstored();
+        self.core.record_delivery_error(error);
+        self.defer_to_resume(ManagerEvent::StoreFailed { attempt });
+        self.count_store_failure();
     }
 
-    fn count_unstored(&mut self) {
-        self.unstored += 1;
-        if self.unstored == MAX_UNSTORED {
-            self.handle(Event::Halt);
-        }
-    }
-
-    fn count(&mut self, worker: WorkerId, traffic: Traffic) {
-        if let Some(connected) = self.connections.get(&worker) {
-            self.timeline.count(connected.host, traffic);
+    fn count_store_failure(&mut self) {
+        self.consecutive_store_failures += 1;
+        if self.consecutive_store_failures == MAX_CONSECUTIVE_STORE_FAILURES {
+            self.handle_event(ManagerEvent::Halt);
         }
     }
 
-    /// Adds newly created tasks to their jobs, merging consecutive additions to one job.
-    pub(super) fn on_fed(&mut self, fed: &mut Vec<Fed>) {
-        let mut feds = fed.drain(..).peekable();
-        while let Some(fed) = feds.next() {
-            match fed {
-                Fed::More { job, mut tasks } => {
-                    while let Some(Fed::More { tasks: more, .. }) =
-                        feds.next_if(|next| matches!(next, Fed::More { job: next, .. } if *next == job))
+    fn count_traffic(&mut self, worker: WorkerId, traffic: HostTraffic) {
+        if let Some(handle) = self.workers.get(&worker) {
+            self.timeline.count_traffic(handle.host, traffic);
+        }
+    }
+
+    /// Passes feed events to the manager. Consecutive additions to the same job are merged.
+    pub(super) fn on_feed_events(&mut self, events: &mut Vec<FeedEvent>) {
+        let mut events = events.drain(..).peekable();
+        while let Some(event) = events.next() {
+            match event {
+                FeedEvent::TasksAdded { job, count: mut new_tasks } => {
+                    while let Some(FeedEvent::TasksAdded { count: extra_tasks, .. }) = events
+                        .next_if(|next| matches!(next, FeedEvent::TasksAdded { job: next_job, .. } if *next_job == job))
                     {
-                        tasks += more;
+                        new_tasks += extra_tasks;
                     }
-                    self.handle(Event::Grow { job, tasks });
+                    self.handle_event(ManagerEvent::Grow { job, new_tasks });
                 }
-                Fed::Unwanted { task } => self.handle(Event::CancelTask { task }),
-                Fed::Closed { job } => self.handle(Event::Close { job }),
-                Fed::Failed { job, error } => {
-                    self.notify(&Notification::NoMoreTasks { reason: error.to_string() });
-                    self.recorder.ended.feed_error = Some(error.to_string());
-                    self.handle(Event::Close { job });
+                FeedEvent::TaskCancelled { task } => self.handle_event(ManagerEvent::CancelTask { task }),
+                FeedEvent::Closed { job } => self.handle_event(ManagerEvent::Close { job }),
+                FeedEvent::Failed { job, error } => {
+                    self.notify(&Notification::FeedFailed { reason: error.to_string() });
+                    self.core.report.feed_error = Some(error.to_string());
+                    self.handle_event(ManagerEvent::Close { job });
                 }
             }
         }
     }
 
-    pub(super) fn handle(&mut self, event: Event) {
-        self.handle_at(self.recorder.clock.now(), event);
+    pub(super) fn handle_event(&mut self, event: ManagerEvent) {
+        self.handle_event_at(self.core.clock.now(), event);
     }
 
-    fn handle_at(&mut self, now: Timestamp, event: Event) {
-        self.recorder.push(event);
-        self.apply_due(now);
+    fn handle_event_at(&mut self, now: Timestamp, event: ManagerEvent) {
+        self.core.push_event(event);
+        self.apply_ready_effects(now);
     }
 
-    /// Lets the manager handle all queued events, and applies the effects that need not wait for the log.
-    pub(super) fn apply_due(&mut self, now: Timestamp) {
-        while let Some(effect) = self.recorder.next_effect(now) {
-            self.apply(effect);
+    /// Runs the manager on all queued events, and applies the effects that are not waiting for the journal.
+    pub(super) fn apply_ready_effects(&mut self, now: Timestamp) {
+        while let Some(effect) = self.core.next_effect(now) {
+            self.apply_effect(effect);
         }
     }
 }

@@ -1,235 +1,266 @@
-//! Replays the log of a detached batch into its local directory, so that the usual sinks deliver its results.
+//! Replays the journal of a detached batch into the local batch directory, so that the usual sinks deliver its results.
 //!
-//! A follower owns nothing: it has no agents, takes no requests, and can be stopped at any time.
+//! A follower controls no agents and accepts no requests, so it can be stopped at any time.
 
 use std::io;
 use std::sync::Arc;
 
 use titan_collections::SortedMap;
-use titan_manager::journal::{AddedHost, Aside, Entry, NoteKind, Remark};
-use titan_manager::{Backpressure, Effect, End, Event, Kept, Record, Report, TaskEnd};
-use titan_project::files::Committed;
+use titan_manager::journal::{AddedHost, JournalEntry, OutputCaveat, OutputNoteKind, TimelineEvent};
+use titan_manager::{
+    AcceptedResult, Backpressure, FinishReason, ManagerEffect, ManagerEvent, ManagerRecord, ManagerReport, TaskOutcome,
+};
+use titan_project::files::CommittedVersions;
 use titan_proto::id::TaskId;
-use titan_store::ending::Endings;
+use titan_store::shutdown::ShutdownReceiver;
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval};
 
+use super::batch_core::BatchCore;
 use super::notification::Notification;
-use super::recorder::Recorder;
-use super::{Disposition, Ended, REFRESH_INTERVAL};
+use super::{BatchDisposition, REFRESH_INTERVAL, RunReport};
 use crate::sinks::is_disk_unwritable;
 use crate::tasks::JobTasks;
 
-/// Something that a download has received.
+/// An event from the download of a detached batch.
 #[derive(Debug)]
-pub enum Downloaded {
-    /// Log entries, whose results are in the spool, and where the download would continue after them.
+pub enum DownloadEvent {
+    /// Journal entries whose results are already in the spool, and the cursor from which to resume the download after
+    /// them.
     Entries {
-        entries: Vec<Entry>,
-        cursor: Cursor,
+        entries: Vec<JournalEntry>,
+        cursor: DownloadCursor,
     },
     Notification(Notification),
-    /// No host has the batch any more.
-    Lost,
-    /// The spool cannot be written.
-    Failed(io::Error),
+    /// No host has the batch anymore.
+    BatchLost,
+    /// Writing to the spool failed.
+    WriteFailed(io::Error),
 }
 
-/// How much of the replicated log has been downloaded.
+/// The position from which a download of the replicated log resumes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Cursor {
-    /// Position of the first record that is still needed, because it is part of an unfinished result.
-    pub from: u64,
+pub struct DownloadCursor {
+    /// Position of the first record that is still needed, because it is part of an incomplete result.
+    pub results_position: u64,
     /// Position of the first record whose entries have not been applied.
-    pub until: u64,
+    pub entries_position: u64,
 }
 
-pub(crate) struct Follower<'a> {
-    recorder: Recorder<'a>,
-    sources: Vec<Arc<dyn JobTasks>>,
-    committed: Committed,
-    /// When each task ended on its host, until the end is delivered.
-    ended_at_ms: SortedMap<TaskId, u64>,
-    /// When the record that is being replayed was written.
-    record_at_ms: Option<u64>,
-    /// True once the leader has logged the end. Only then has it stopped the agents, and may the daemons be removed.
+pub(crate) struct JournalFollower<'a> {
+    core: BatchCore<'a>,
+    job_tasks: Vec<Arc<dyn JobTasks>>,
+    committed_outputs: CommittedVersions,
+    /// When each task finished on its host. A task is removed once its outcome is delivered.
+    task_finished_at_ms: SortedMap<TaskId, u64>,
+    /// When the leader wrote the record that is currently being replayed.
+    current_record_at_ms: Option<u64>,
+    /// Whether the leader has journaled its exit. Only then are the agents stopped, so that the host daemons may be
+    /// removed.
     has_leader_finished: bool,
 }
 
-impl<'a> Follower<'a> {
-    pub(crate) fn new(recorder: Recorder<'a>, sources: Vec<Arc<dyn JobTasks>>, committed: Committed) -> Self {
+impl<'a> JournalFollower<'a> {
+    pub(crate) fn new(
+        core: BatchCore<'a>,
+        job_tasks: Vec<Arc<dyn JobTasks>>,
+        committed_outputs: CommittedVersions,
+    ) -> Self {
         Self {
-            recorder,
-            sources,
-            committed,
-            ended_at_ms: SortedMap::new(),
-            record_at_ms: None,
+            core,
+            job_tasks,
+            committed_outputs,
+            task_finished_at_ms: SortedMap::new(),
+            current_record_at_ms: None,
             has_leader_finished: false,
         }
     }
 
-    /// Runs until all results are delivered, or a signal arrives. `setup` tells the manager of hosts and jobs.
+    /// Runs until all results are delivered or a signal arrives. `initial_events` announces the hosts and jobs to the
+    /// manager.
     pub(crate) async fn run(
         mut self,
-        setup: Vec<Event>,
-        mut download: mpsc::Receiver<Downloaded>,
-        endings: &mut Endings,
-    ) -> Ended {
-        setup.into_iter().for_each(|event| self.handle(event));
+        initial_events: Vec<ManagerEvent>,
+        mut download_events: mpsc::Receiver<DownloadEvent>,
+        shutdown: &mut ShutdownReceiver,
+    ) -> RunReport {
+        initial_events.into_iter().for_each(|event| self.handle_event(event));
         let mut refreshes = interval(REFRESH_INTERVAL);
         refreshes.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        while !self.is_over() {
-            self.recorder.flush();
-            // Output that waits for an earlier task must not stop the download: that task comes later in the log.
-            let has_room =
-                self.recorder.manager.backpressure() != Backpressure::All || self.recorder.manager.has_finished();
+        while !self.is_finished() {
+            self.core.flush();
+            // Keep downloading while output only waits for an earlier task. That task's result comes later in the log,
+            // so stopping would deadlock.
+            let can_receive = self.core.manager.backpressure() != Backpressure::All || self.core.manager.has_finished();
             tokio::select! {
-                downloaded = download.recv(), if has_room && !self.has_leader_finished && !self.recorder.manager.is_reopening() => match downloaded {
-                    Some(Downloaded::Entries { entries, cursor }) => self.replay(entries, cursor).await,
-                    Some(Downloaded::Notification(notification)) => self.forward(&notification),
-                    Some(Downloaded::Failed(error)) => self.recorder.fail(error),
-                    Some(Downloaded::Lost) | None => self.recorder.ended.disposition = Disposition::Lost,
+                event = download_events.recv(), if can_receive && !self.has_leader_finished && !self.core.manager.is_reopening() => match event {
+                    Some(DownloadEvent::Entries { entries, cursor }) => self.replay(entries, cursor).await,
+                    Some(DownloadEvent::Notification(notification)) => self.forward_notification(&notification),
+                    Some(DownloadEvent::WriteFailed(error)) => self.core.fail(error),
+                    Some(DownloadEvent::BatchLost) | None => self.core.report.disposition = BatchDisposition::Lost,
                 },
-                progress = self.recorder.progress() => {
-                    self.recorder.on_progress(progress);
-                    self.apply_due();
+                progress = self.core.next_progress() => {
+                    self.core.on_progress(progress);
+                    self.apply_ready_effects();
                 }
-                _ = refreshes.tick() => self.recorder.refresh(),
-                _ = endings.next() => return self.recorder.leave().await,
+                _ = refreshes.tick() => self.core.refresh(),
+                _ = shutdown.next() => return self.core.detach().await,
             }
         }
-        drop(download);
-        if let Some(error) = self.recorder.undelivered.take().or(self.recorder.ended.write_error.take()) {
-            return Ended { write_error: Some(error), ..self.recorder.leave().await };
+        drop(download_events);
+        if let Some(error) = self.core.delivery_error.take().or(self.core.report.write_error.take()) {
+            return RunReport { write_error: Some(error), ..self.core.detach().await };
         }
-        self.recorder.abandon().into_iter().for_each(|effect| self.apply(effect));
-        self.recorder.flush();
-        self.recorder.finish_sinks(endings).await;
-        self.recorder.stop_sinks().await;
-        self.recorder.ended
+        self.core.abandon().into_iter().for_each(|effect| self.apply_effect(effect));
+        self.core.flush();
+        self.core.finish_sinks(shutdown).await;
+        self.core.stop_sinks().await;
+        self.core.report
     }
 
-    fn is_over(&self) -> bool {
-        let ended = &self.recorder.ended;
-        (ended.verdict.is_some() && self.has_leader_finished)
-            || ended.write_error.is_some()
-            || ended.disposition == Disposition::Lost
+    fn is_finished(&self) -> bool {
+        let report = &self.core.report;
+        (report.completion.is_some() && self.has_leader_finished)
+            || report.write_error.is_some()
+            || report.disposition == BatchDisposition::Lost
             || self.is_stuck()
     }
 
-    /// Returns true if some files cannot be delivered, and there are no others that can.
+    /// Returns true if a result could not be delivered and no further results can be.
     fn is_stuck(&self) -> bool {
-        let Recorder { undelivered, gate, open_commits, .. } = &self.recorder;
-        let has_tried_all = self.has_leader_finished && gate.is_empty() && *open_commits == 0;
-        undelivered.as_ref().is_some_and(|error| has_tried_all || is_disk_unwritable(error))
+        let BatchCore { delivery_error, gate, pending_commits, .. } = &self.core;
+        let has_attempted_all_commits = self.has_leader_finished && gate.is_empty() && *pending_commits == 0;
+        delivery_error.as_ref().is_some_and(|error| has_attempted_all_commits || is_disk_unwritable(error))
     }
 
-    async fn replay(&mut self, entries: Vec<Entry>, Cursor { from, until }: Cursor) {
+    async fn replay(
+        &mut self,
+        entries: Vec<JournalEntry>,
+        DownloadCursor { results_position, entries_position }: DownloadCursor,
+    ) {
         for entry in entries {
             match entry {
-                Entry::Manager { record, at_ms } => {
-                    if let Record::Kept(Kept { task, .. }) | Record::Ended { end: TaskEnd { task, .. }, .. } = &record {
-                        self.ended_at_ms.insert(*task, at_ms);
+                JournalEntry::Manager { record, at_ms } => {
+                    if let ManagerRecord::ResultAccepted(AcceptedResult { task, .. })
+                    | ManagerRecord::TaskFinished { outcome: TaskOutcome { task, .. }, .. } = &record
+                    {
+                        self.task_finished_at_ms.insert(*task, at_ms);
                     }
-                    if let Record::Given { task, attempt, .. } = record {
-                        self.recorder.sink.begun(attempt, task);
+                    if let ManagerRecord::AttemptAssigned { task, attempt, .. } = record {
+                        self.core.sink.on_attempt_started(attempt, task);
                     }
-                    self.record_at_ms = Some(at_ms);
-                    self.handle(Event::Noted(record));
-                    self.record_at_ms = None;
-                    if !self.wait_for_reopened().await {
+                    self.current_record_at_ms = Some(at_ms);
+                    self.handle_event(ManagerEvent::Replicated(record));
+                    self.current_record_at_ms = None;
+                    if !self.wait_for_reopen().await {
                         return;
                     }
                 }
-                Entry::HostAdded(added) => {
-                    // The daemon belongs to this handover, and another one may follow.
-                    let host = self.recorder.add_host(AddedHost { daemon: Vec::new(), ..added });
-                    self.handle(Event::HostStarting { host });
+                JournalEntry::HostAdded(added_host) => {
+                    // Omit the daemon's details. They apply only to the current handover, and the batch may be detached
+                    // again.
+                    let host = self.core.add_host(AddedHost { daemon: Vec::new(), ..added_host });
+                    self.handle_event(ManagerEvent::HostStarting { host });
                 }
-                Entry::Ended { verdict, at_ms, .. } => {
-                    self.recorder.ended.at_ms = Some(at_ms);
+                JournalEntry::ManagerExited { completion, at_ms, .. } => {
+                    self.core.report.finished_at_ms = Some(at_ms);
                     self.has_leader_finished = true;
-                    if verdict.end == End::Cancelled {
-                        self.recorder.ended.disposition = Disposition::Cancelled;
+                    if completion.reason == FinishReason::Cancelled {
+                        self.core.report.disposition = BatchDisposition::Cancelled;
                     }
-                    self.handle(Event::Followed(verdict.end));
+                    self.handle_event(ManagerEvent::LeaderFinished(completion.reason));
                 }
-                Entry::Aside { ref aside, .. } => {
-                    self.recorder.ended.has_kept_files |= matches!(aside, Aside::KeptFiles { .. });
-                    Notification::of_warning(aside).iter().for_each(|warning| self.recorder.observer.note(warning));
-                    self.recorder.journal.append([entry], None);
+                JournalEntry::Timeline { ref event, .. } => {
+                    self.core.report.has_retained_files |= matches!(event, TimelineEvent::FilesRetained { .. });
+                    Notification::from_warning(event)
+                        .iter()
+                        .for_each(|warning| self.core.observer.on_notification(warning));
+                    self.core.journal.append([entry], None);
                 }
-                Entry::Began { .. } | Entry::Jobs(_) | Entry::Changed { .. } | Entry::CancelRequested => {
-                    self.recorder.journal.append([entry], None);
+                JournalEntry::ManagerStarted { .. }
+                | JournalEntry::MoreJobs(_)
+                | JournalEntry::ServiceUpdated { .. }
+                | JournalEntry::CancelRequested => {
+                    self.core.journal.append([entry], None);
                 }
-                // Only the leader knows which inputs it has given to tasks.
-                Entry::Output(ref note)
-                    if matches!(note.kind, NoteKind::Remark(Remark::Edited | Remark::ContestedCache)) =>
+                // Copy these notes, because only the leader knows which inputs it passed to tasks.
+                JournalEntry::Output(ref note)
+                    if matches!(
+                        note.kind,
+                        OutputNoteKind::Caveat(OutputCaveat::Edited | OutputCaveat::ContestedCache)
+                    ) =>
                 {
-                    self.committed.lock().add_note(note);
-                    self.recorder.journal.append([entry], None);
+                    self.committed_outputs.lock().add_note(note);
+                    self.core.journal.append([entry], None);
                 }
-                // The rest describes the leader's own files.
+                // The remaining entries describe the leader's own files.
                 _ => {}
             }
         }
-        // If this process dies before it has concluded the batch, the next download must see the end again.
+        // Do not advance the cursor past the leader's exit. If this process dies before it records the outcome, the
+        // next download must replay that entry.
         if !self.has_leader_finished {
-            self.recorder.journal.append([Entry::Downloaded { from, until }], None);
+            self.core.journal.append([JournalEntry::Downloaded { results_position, entries_position }], None);
         }
     }
 
-    /// Waits until the sinks have let go of the results of retried tasks, which the next records may replace. Returns false
-    /// after a write error.
-    async fn wait_for_reopened(&mut self) -> bool {
-        while self.recorder.manager.is_reopening() && self.recorder.ended.write_error.is_none() && !self.is_stuck() {
-            self.recorder.flush();
-            let progress = self.recorder.progress().await;
-            self.recorder.on_progress(progress);
-            self.apply_due();
+    /// Waits until the sinks have released the results of retried tasks, which the next records may replace. Returns
+    /// false after a write error.
+    async fn wait_for_reopen(&mut self) -> bool {
+        while self.core.manager.is_reopening() && self.core.report.write_error.is_none() && !self.is_stuck() {
+            self.core.flush();
+            let progress = self.core.next_progress().await;
+            self.core.on_progress(progress);
+            self.apply_ready_effects();
         }
-        self.recorder.ended.write_error.is_none() && !self.recorder.manager.is_reopening()
+        self.core.report.write_error.is_none() && !self.core.manager.is_reopening()
     }
 
-    fn forward(&mut self, notification: &Notification) {
+    fn forward_notification(&mut self, notification: &Notification) {
         match notification {
             // These are reported when their records are replayed.
-            Notification::Missed(_)
+            Notification::TaskNotCompleted(_)
             | Notification::Manager(
-                Report::Completed { .. } | Report::AttemptFailed { .. } | Report::Control(_) | Report::Reopened { .. },
+                ManagerReport::Completed { .. }
+                | ManagerReport::AttemptFailed { .. }
+                | ManagerReport::Control(_)
+                | ManagerReport::Reopened { .. },
             ) => return,
-            Notification::Manager(Report::Started { task, attempt, .. } | Report::Adopted { task, attempt, .. }) => {
-                self.recorder.sink.begun(*attempt, *task);
+            Notification::Manager(
+                ManagerReport::Started { task, attempt, .. } | ManagerReport::Adopted { task, attempt, .. },
+            ) => {
+                self.core.sink.on_attempt_started(*attempt, *task);
             }
             _ => {}
         }
-        self.recorder.observer.note(notification);
+        self.core.observer.on_notification(notification);
     }
 
-    fn handle(&mut self, event: Event) {
-        self.recorder.push(event);
-        self.apply_due();
+    fn handle_event(&mut self, event: ManagerEvent) {
+        self.core.push_event(event);
+        self.apply_ready_effects();
     }
 
-    fn apply_due(&mut self) {
-        while let Some(effect) = self.recorder.next_effect(self.recorder.clock.now()) {
-            self.apply(effect);
+    fn apply_ready_effects(&mut self) {
+        while let Some(effect) = self.core.next_effect(self.core.clock.now()) {
+            self.apply_effect(effect);
         }
     }
 
-    fn apply(&mut self, effect: Effect) {
-        if let Effect::Record(Record::Appended { first, values, .. }) = &effect {
-            self.sources[first.job.0 as usize].append(values);
+    fn apply_effect(&mut self, effect: ManagerEffect) {
+        if let ManagerEffect::Record(ManagerRecord::ValuesAppended { first_task, values, .. }) = &effect {
+            self.job_tasks[first_task.job.0 as usize].append(values);
         }
         let at_ms = match &effect {
-            Effect::Record(Record::Kept(Kept { task, .. }) | Record::Ended { end: TaskEnd { task, .. }, .. }) => {
-                self.ended_at_ms.get(task).copied()
-            }
-            Effect::Deliver(end) => self.ended_at_ms.remove(&end.task),
-            _ => self.record_at_ms,
+            ManagerEffect::Record(
+                ManagerRecord::ResultAccepted(AcceptedResult { task, .. })
+                | ManagerRecord::TaskFinished { outcome: TaskOutcome { task, .. }, .. },
+            ) => self.task_finished_at_ms.get(task).copied(),
+            ManagerEffect::Deliver(outcome) => self.task_finished_at_ms.remove(&outcome.task),
+            _ => self.current_record_at_ms,
         };
-        if let Some(notification) = self.recorder.apply(effect, at_ms) {
-            self.recorder.observer.note(&notification);
+        if let Some(notification) = self.core.apply_effect(effect, at_ms) {
+            self.core.observer.on_notification(&notification);
         }
     }
 }

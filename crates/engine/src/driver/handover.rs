@@ -1,163 +1,178 @@
-//! The running manager's part in `titan detach`: it completes the log, drains the hosts that are left out, and pauses.
+//! The running manager's side of `titan detach`. The manager journals all remaining values, drains the hosts that the
+//! detached batch will not use, and pauses.
 //!
-//! Nothing here is irreversible. The client commits a handover by writing the [`Detached`] record. If it releases the
-//! handover lock without having done so, for whatever reason, the batch continues.
+//! Every step is reversible. The client commits the handover by writing a [`DetachRecord`]. If the client releases the
+//! handover lock without doing so, the batch continues locally.
 
 use std::time::Duration;
 
 use titan_collections::SortedSet;
-use titan_manager::{Event, HostId};
-use titan_store::detached::Detached;
+use titan_manager::{HostId, ManagerEvent};
+use titan_store::detached::DetachRecord;
 use titan_store::lock;
-use titan_store::request::{Call, Refusal, Request, Response};
+use titan_store::request::{BatchRequest, BatchResponse, RequestEnvelope, RequestRejection};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
-use super::{Driver, REFRESH_INTERVAL};
+use super::{BatchDriver, REFRESH_INTERVAL};
 
-/// Time without a new value after which the input counts as still open.
+/// The handover is rejected if the input is still open and no value has arrived for this long.
 const VALUES_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum time to read from a pipe, which may never end.
+/// Maximum time to read values from a pipe, which may never reach EOF.
 const PIPE_TIMEOUT: Duration = Duration::from_secs(60);
 
-type Reply = oneshot::Sender<Response>;
+type ResponseSender = oneshot::Sender<BatchResponse>;
 
 #[derive(Default)]
-pub(super) enum Handover {
+pub(super) enum HandoverPhase {
     #[default]
-    None,
+    Inactive,
     ReadingValues {
-        reply: Reply,
-        started: Instant,
-        /// The number of tasks, and when it last grew.
+        reply: ResponseSender,
+        started_at: Instant,
+        /// The number of tasks, and when that number last increased.
         last_growth: (u64, Instant),
     },
     Draining {
-        reply: Reply,
-        adopted: SortedSet<HostId>,
+        reply: ResponseSender,
+        adopted_hosts: SortedSet<HostId>,
     },
 }
 
-impl Driver<'_> {
-    pub(super) fn read_all_values(&mut self, reply: Reply) {
+impl BatchDriver<'_> {
+    pub(super) fn start_reading_values(&mut self, reply: ResponseSender) {
         self.abandon_handover();
-        self.sources.iter().for_each(|source| source.set_unbounded(true));
+        self.job_tasks.iter().for_each(|job| job.set_unbounded(true));
         let now = Instant::now();
-        self.handover = Handover::ReadingValues { reply, started: now, last_growth: (0, now) };
+        self.handover = HandoverPhase::ReadingValues { reply, started_at: now, last_growth: (0, now) };
     }
 
-    pub(super) fn drain(&mut self, adopted_hosts: &[String], reply: Reply) {
+    pub(super) fn start_draining(&mut self, adopted_names: &[String], reply: ResponseSender) {
         self.abandon_handover();
-        let hosts = (0..).map(HostId).zip(self.recorder.host_names.iter());
-        let adopted: SortedSet<HostId> =
-            hosts.clone().filter(|(_, name)| adopted_hosts.contains(name)).map(|(id, _)| id).collect();
-        let drained: SortedSet<HostId> = hosts.map(|(id, _)| id).filter(|id| !adopted.contains(id)).collect();
-        if let Some(service) = self.recorder.manager.stateful_service_on(&drained) {
-            let problem =
+        let hosts = (0..).map(HostId).zip(self.core.host_names.iter());
+        let adopted_hosts: SortedSet<HostId> =
+            hosts.clone().filter(|(_, name)| adopted_names.contains(name)).map(|(id, _)| id).collect();
+        let drained_hosts: SortedSet<HostId> =
+            hosts.map(|(id, _)| id).filter(|id| !adopted_hosts.contains(id)).collect();
+        if let Some(service) = self.core.manager.stateful_service_on(&drained_hosts) {
+            let message =
                 format!("service '{service}' is stateful and runs on a host that a detached batch cannot use");
-            return drop(reply.send(Err(Refusal::new(problem))));
+            return drop(reply.send(Err(RequestRejection::new(message))));
         }
-        tracing::info!(?drained, "draining hosts for a handover");
-        self.handle(Event::Drain { hosts: drained });
-        self.handover = Handover::Draining { reply, adopted };
+        tracing::info!(drained = ?drained_hosts, "draining hosts for a handover");
+        self.handle_event(ManagerEvent::Drain { hosts: drained_hosts });
+        self.handover = HandoverPhase::Draining { reply, adopted_hosts };
     }
 
-    /// Moves a handover along. Once it is committed, returns the hosts whose agents the next manager adopts.
+    /// Advances the handover, if one is in progress. Once it is committed, returns the hosts whose agents the next
+    /// manager adopts.
     pub(super) async fn advance_handover(&mut self) -> Option<SortedSet<HostId>> {
-        if matches!(self.handover, Handover::None) {
+        if matches!(self.handover, HandoverPhase::Inactive) {
             return None;
         }
-        let refusal = self.handover_obstacle();
-        let manager = &self.recorder.manager;
+        let rejection = self.handover_blocker();
+        let manager = &self.core.manager;
         let is_ready = match self.handover {
-            Handover::Draining { .. } => manager.draining_attempts() == 0 && self.uncommitted.is_empty(),
+            HandoverPhase::Draining { .. } => {
+                manager.draining_attempt_count() == 0 && self.uncommitted_requests.is_empty()
+            }
             _ => true,
         };
-        if refusal.is_none() && (!is_ready || manager.counts().is_growing) {
+        if rejection.is_none() && (!is_ready || manager.counts().is_growing) {
             return None;
         }
-        match (std::mem::take(&mut self.handover), refusal) {
-            (Handover::ReadingValues { reply, .. } | Handover::Draining { reply, .. }, Some(refusal)) => {
-                let _ = reply.send(Err(refusal));
+        match (std::mem::take(&mut self.handover), rejection) {
+            (HandoverPhase::ReadingValues { reply, .. } | HandoverPhase::Draining { reply, .. }, Some(rejection)) => {
+                let _ = reply.send(Err(rejection));
             }
-            (Handover::ReadingValues { reply, .. }, None) => {
-                self.recorder.flush();
+            (HandoverPhase::ReadingValues { reply, .. }, None) => {
+                self.core.flush();
                 let _ = reply.send(Ok(()));
             }
-            (Handover::Draining { reply, adopted }, None) => {
-                return self.pause(reply).await.then_some(adopted);
+            (HandoverPhase::Draining { reply, adopted_hosts }, None) => {
+                return self.pause_for_handover(reply).await.then_some(adopted_hosts);
             }
-            (Handover::None, _) => {}
+            (HandoverPhase::Inactive, _) => {}
         }
         self.abandon_handover();
         None
     }
 
-    fn handover_obstacle(&mut self) -> Option<Refusal> {
-        if lock::handover(self.directory.path()).is_none() {
-            return Some(Refusal::new("no process is detaching the batch"));
+    /// Returns the reason why the handover must be rejected, if any.
+    fn handover_blocker(&mut self) -> Option<RequestRejection> {
+        if lock::handover_holder(self.directory.path()).is_none() {
+            return Some(RequestRejection::new("no process is detaching the batch"));
         }
         if self.stop_requested_at.is_some() {
-            return Some(Refusal::new("the batch is stopping"));
+            return Some(RequestRejection::new("the batch is stopping"));
         }
-        if let Some(reason) = &self.recorder.ended.feed_error {
-            return Some(Refusal::new(format!("not all values can be read: {reason}")));
+        if let Some(reason) = &self.core.report.feed_error {
+            return Some(RequestRejection::new(format!("not all values can be read: {reason}")));
         }
-        let Handover::ReadingValues { started, last_growth, .. } = &mut self.handover else { return None };
-        let counts = self.recorder.manager.counts();
+        let HandoverPhase::ReadingValues { started_at, last_growth, .. } = &mut self.handover else { return None };
+        let counts = self.core.manager.counts();
         if counts.total > last_growth.0 {
             *last_growth = (counts.total, Instant::now());
         }
-        let is_endless = self.directory.intake().is_some() && started.elapsed() > PIPE_TIMEOUT;
-        (counts.is_growing && (is_endless || last_growth.1.elapsed() > VALUES_IDLE_TIMEOUT)).then(|| {
-            Refusal::new("it is still waiting for more input values").with_hint("detach it once its input has ended")
+        let has_pipe_timed_out = self.directory.saved_pipe().is_some() && started_at.elapsed() > PIPE_TIMEOUT;
+        (counts.is_growing && (has_pipe_timed_out || last_growth.1.elapsed() > VALUES_IDLE_TIMEOUT)).then(|| {
+            RequestRejection::new("it is still waiting for more input values")
+                .with_hint("detach it once its input has ended")
         })
     }
 
     fn abandon_handover(&mut self) {
-        if let Handover::ReadingValues { reply, .. } | Handover::Draining { reply, .. } =
+        if let HandoverPhase::ReadingValues { reply, .. } | HandoverPhase::Draining { reply, .. } =
             std::mem::take(&mut self.handover)
         {
-            let _ = reply.send(Err(Refusal::new("another handover has started")));
+            let _ = reply.send(Err(RequestRejection::new("another handover has started")));
         }
-        self.sources.iter().for_each(|source| source.set_unbounded(false));
-        self.handle(Event::Drain { hosts: SortedSet::new() });
+        self.job_tasks.iter().for_each(|job| job.set_unbounded(false));
+        self.handle_event(ManagerEvent::Drain { hosts: SortedSet::new() });
     }
 
-    /// Stops deciding and acknowledging, so that the directory holds all state that the next manager needs. Returns true if
-    /// the handover was then committed. Signals and requests wait meanwhile.
-    async fn pause(&mut self, reply: Reply) -> bool {
-        self.pause.send_replace(true);
-        while self.recorder.flush() && !self.recorder.is_idle() && !self.is_over() {
-            let progress = self.recorder.progress().await;
+    /// Stops scheduling and acknowledging, so that the batch directory holds all state that the next manager needs.
+    /// Signals and requests are deferred during the pause.
+    ///
+    /// Returns true if the client committed the handover.
+    async fn pause_for_handover(&mut self, reply: ResponseSender) -> bool {
+        self.pause_tx.send_replace(true);
+        while self.core.flush() && !self.core.is_idle() && !self.is_finished() {
+            let progress = self.core.next_progress().await;
             self.on_progress(progress);
         }
-        let mut deferred = Vec::new();
-        if self.recorder.flush() && !self.is_over() && reply.send(Ok(())).is_ok() {
+        let mut deferred_requests = Vec::new();
+        if self.core.flush() && !self.is_finished() && reply.send(Ok(())).is_ok() {
             tracing::info!("paused for a handover");
-            if self.wait_for_client(&mut deferred).await {
+            if self.wait_for_client(&mut deferred_requests).await {
                 return true;
             }
         }
         tracing::info!("the handover was abandoned");
-        self.pause.send_replace(false);
+        self.pause_tx.send_replace(false);
         self.abandon_handover();
-        deferred.into_iter().for_each(|call| self.on_request(call));
+        deferred_requests.into_iter().for_each(|envelope| self.on_request(envelope));
         false
     }
 
-    /// Waits until the client has committed the handover or is gone, and returns which. An error means neither: two
-    /// managers must never run at once. Requests that arrive meanwhile are added to `deferred`.
-    async fn wait_for_client(&mut self, deferred: &mut Vec<Call>) -> bool {
-        // The next client may have taken the lock before its release was seen. Then only its requests give it away.
-        let is_of_next_client = |call: &Call| matches!(call.request, Request::ReadAllValues | Request::Pause { .. });
+    /// Waits until the client commits the handover or exits. Returns true if it committed.
+    ///
+    /// An I/O error does not end the wait, because two managers must never run at once. Requests that arrive in the
+    /// meantime are added to `deferred_requests`.
+    async fn wait_for_client(&mut self, deferred_requests: &mut Vec<RequestEnvelope>) -> bool {
+        // Another client may acquire the lock between two polls. Its requests are then the only sign that the first
+        // client has exited.
+        let is_from_next_client = |envelope: &RequestEnvelope| {
+            matches!(envelope.request, BatchRequest::ReadAllValues | BatchRequest::Pause { .. })
+        };
         loop {
-            let is_gone = lock::is_handover_released(self.directory.path()) || deferred.iter().any(is_of_next_client);
-            match Detached::exists(self.directory.path()) {
-                Ok(is_committed) if is_committed || is_gone => return is_committed,
+            let has_client_exited =
+                lock::is_handover_released(self.directory.path()) || deferred_requests.iter().any(is_from_next_client);
+            match DetachRecord::exists(self.directory.path()) {
+                Ok(is_committed) if is_committed || has_client_exited => return is_committed,
                 _ => sleep(REFRESH_INTERVAL / 4).await,
             }
-            deferred.extend(self.inputs.requests.try_recv());
+            deferred_requests.extend(self.inputs.requests.try_recv());
         }
     }
 }

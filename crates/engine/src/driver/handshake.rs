@@ -1,199 +1,223 @@
-//! Opens and closes a session with an agent: its rendezvous name, the exchange of hellos, and the goodbye.
+//! Opens and closes a session with an agent: derives its rendezvous name, exchanges hello messages, and sends the
+//! goodbye message.
 
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
-use titan_launch::prompt::Deadline;
-use titan_launch::reasons::install_hint;
-use titan_launch::{LaunchError, LaunchErrorKind, Link};
-use titan_manager::Capacity;
+use titan_launch::error::install_hint;
+use titan_launch::prompt::LaunchDeadline;
+use titan_launch::{AgentLink, LaunchError, LaunchErrorKind};
+use titan_manager::WorkerCapacity;
 use titan_proto::PROTOCOL_VERSION;
 use titan_proto::command::GPU_RESOURCE;
-use titan_proto::frame::Decoder;
-use titan_proto::handshake::{GOODBYE, HandshakeError, Hello, Opening, Role, Surroundings};
+use titan_proto::frame::FrameDecoder;
+use titan_proto::handshake::{GOODBYE, HandshakeError, HandshakeMessage, Hello, HostEnvironment, PeerRole};
 use titan_proto::id::{Epoch, SessionId};
-use titan_proto::message::{Configure, ToAgent};
-use titan_store::hash::sha256;
-use titan_store::leftovers::kept_key;
+use titan_proto::message::{SessionConfig, ToAgent};
+use titan_store::hash::sha256_hex;
+use titan_store::retained_files::retention_key;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
 
-use super::host::HostTask;
+use super::supervisor::HostSupervisor;
 
-/// Time a rejected agent has to exit. It counts towards the start timeout.
+/// Maximum time to wait for a rejected agent to exit. It counts toward the start timeout.
 const REJECT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Time the peer has to close the connection after the goodbye.
+/// Maximum time to wait for the agent to close the connection after the goodbye message.
 pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Number of hash bytes in a rendezvous name.
 const RENDEZVOUS_BYTES: usize = 12;
 
-/// An agent whose hello has been received.
-pub(super) struct Agent {
-    pub link: Link,
+/// An agent whose hello message has been received.
+pub(super) struct LaunchedAgent {
+    pub link: AgentLink,
     pub hello: Hello,
-    pub decoder: Decoder,
-    pub took: Duration,
+    pub decoder: FrameDecoder,
+    pub connect_time: Duration,
 }
 
 pub(super) fn new_session_id() -> SessionId {
     SessionId(RandomState::new().hash_one(0))
 }
 
-/// Returns the rendezvous name of a batch's agent on the given host.
+/// Returns the rendezvous name that identifies the socket of a batch's agent on a host.
 pub fn rendezvous_name(secret: u64, host: &str) -> String {
-    sha256(&[&secret.to_le_bytes(), host.as_bytes()].concat())[..2 * RENDEZVOUS_BYTES].to_owned()
+    sha256_hex(&[&secret.to_le_bytes(), host.as_bytes()].concat())[..2 * RENDEZVOUS_BYTES].to_owned()
 }
 
-/// The builds of agents that a manager works with. All of them speak its protocol.
+/// The agent builds that a manager accepts. The protocol version must match in either case.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AcceptedBuilds {
-    /// Only its own, because the kernels of another build could compute different bits.
-    Own,
-    /// Also that of an agent which is already running the batch, so that an upgrade interrupts no command.
-    OwnOrRunning,
+    /// Only the manager's own build, because the kernels of another build might not produce bit-identical results.
+    Identical,
+    /// The manager's own build, or any build if the agent is already running the batch. Upgrading Titan then does not
+    /// interrupt running commands.
+    IdenticalOrRunning,
 }
 
-/// Reads an agent's hello. Fails if none arrives, or if the agent is incompatible, in which case it is shut down.
-pub async fn read_hello(link: &mut Link, accepted: AcceptedBuilds) -> Result<(Hello, Decoder), LaunchError> {
+/// Reads an agent's hello message. Fails if none arrives or if the agent is incompatible. An incompatible agent is shut
+/// down.
+pub async fn read_hello(
+    link: &mut AgentLink,
+    accepted_builds: AcceptedBuilds,
+) -> Result<(Hello, FrameDecoder), LaunchError> {
     let mut bytes = Vec::new();
     loop {
-        let opening = Opening::decode(&bytes).map_err(|error| LaunchError::handshake(&error))?;
-        if let Some((Opening::Hello(hello), length)) = opening {
-            let is_adopted = accepted == AcceptedBuilds::OwnOrRunning && hello.session.is_some();
-            let build = if is_adopted { hello.build.clone() } else { titan_agent::build() };
-            if let Err(error) = hello.check(&build) {
-                // Agents of other versions understand this goodbye too.
+        let decoded = HandshakeMessage::decode(&bytes).map_err(|error| LaunchError::handshake_failed(&error))?;
+        if let Some((HandshakeMessage::Hello(hello), length)) = decoded {
+            let is_adopted = accepted_builds == AcceptedBuilds::IdenticalOrRunning && hello.session.is_some();
+            let build = if is_adopted { hello.build.clone() } else { titan_agent::build_id() };
+            if let Err(error) = hello.check_compatibility(&build) {
+                // Agents of other protocol versions also understand the goodbye message.
                 let _ = link.writer.write_all(GOODBYE).await;
                 // Closing the connection immediately could lose the goodbye.
                 let _ = timeout(REJECT_TIMEOUT, link.guard.closed()).await;
-                let refusal = LaunchError::handshake(&error);
+                let launch_error = LaunchError::handshake_failed(&error);
                 if hello.session.is_some() {
-                    // The agent exits now, and the next one is of this build.
+                    // The error is retryable: this agent is exiting, and the next launch starts the current build.
                     let reason = "stopped the running agent, which is from another build of Titan".to_owned();
-                    return Err(LaunchError { kind: LaunchErrorKind::Busy, reason, ..refusal });
+                    return Err(LaunchError { kind: LaunchErrorKind::Busy, reason, ..launch_error });
                 }
-                // An installed agent is left over from another version.
-                let is_installed = hello.target != titan_platform::machine::target();
-                let target =
-                    ["x86_64-linux", "aarch64-linux"].into_iter().find(|it| is_installed && *it == hello.target);
-                return Err(LaunchError { hint: target.map(install_hint), ..refusal });
+                // An agent for another target was preinstalled on the host, so suggest installing the current version.
+                let is_preinstalled = hello.target != titan_platform::machine::target();
+                let target = ["x86_64-linux", "aarch64-linux"]
+                    .into_iter()
+                    .find(|target| is_preinstalled && *target == hello.target);
+                return Err(LaunchError { hint: target.map(install_hint), ..launch_error });
             }
-            let mut decoder = Decoder::default();
+            let mut decoder = FrameDecoder::default();
             decoder.push(&bytes[length..]);
             return Ok((hello, decoder));
         }
-        if opening.is_some() {
-            return Err(LaunchError::handshake(&HandshakeError::NotTitan));
+        if decoded.is_some() {
+            return Err(LaunchError::handshake_failed(&HandshakeError::NotTitan));
         }
         let mut buffer = [0; 4 << 10];
         match link.reader.read(&mut buffer).await {
             Ok(length @ 1..) => bytes.extend_from_slice(&buffer[..length]),
-            _ => return Err(LaunchError::agent_ended(&link.stderr.wait_for_text().await)),
+            _ => return Err(LaunchError::agent_exited(&link.stderr.wait_for_text().await)),
         }
     }
 }
 
-/// Lists warnings about an agent's environment.
-pub(crate) fn remarks(surroundings: &Surroundings, lease: Duration, is_local: bool) -> Vec<String> {
-    let locale = surroundings.locale.as_ref().and_then(|locale| locale.split_once(' ')).map(|(has, lacks)| {
+/// Returns warnings about an agent's environment.
+pub(crate) fn environment_warnings(environment: &HostEnvironment, lease: Duration, is_local: bool) -> Vec<String> {
+    let locale_warning = environment.locale_fallback.as_ref().and_then(|locale| locale.split_once(' ')).map(|(fallback, missing)| {
         format!(
-            "locale {lacks} is not installed, so tasks use {has} (to use the same locale on all hosts, pass --env \
+            "locale {missing} is not installed, so tasks use {fallback} (to use the same locale on all hosts, pass --env \
              LC_ALL=C.UTF-8)"
         )
     });
-    // Locally, the same logout kills titan too, so there is nothing to warn about.
-    let end = surroundings.end_after_logout.filter(|end| !is_local && *end < lease).map(|end| {
-        let when = if end.is_zero() { "immediately".to_owned() } else { format!("{} s", end.as_secs_f32()) };
+    // No warning is needed for the local host, where the same logout also kills Titan.
+    let logout_warning = environment.logout_kill_delay.filter(|delay| !is_local && *delay < lease).map(|delay| {
+        let delay_text = if delay.is_zero() { "immediately".to_owned() } else { format!("{} s", delay.as_secs_f32()) };
         format!(
-            "systemd kills your tasks {when} after your last session on this host closes, even though the lease has \
+            "systemd kills your tasks {delay_text} after your last session on this host closes, even though the lease has \
              not expired (to prevent this, run 'loginctl enable-linger' on the host)"
         )
     });
-    locale.into_iter().chain(end).collect()
+    locale_warning.into_iter().chain(logout_warning).collect()
 }
 
-/// Shuts an agent down, whether or not it has a session.
-pub async fn shut_down_agent(mut link: Link, agent: Hello, epoch: Epoch) {
-    let bytes = match agent.session {
-        Some(_) => Hello { role: Role::Manager, session: Some(SessionId(0)), epoch, last_seen: 0, ..agent }.encode(),
+/// Shuts down an agent, whether or not it has a session.
+pub async fn shut_down_agent(mut link: AgentLink, agent_hello: Hello, epoch: Epoch) {
+    let bytes = match agent_hello.session {
+        Some(_) => {
+            Hello { role: PeerRole::Manager, session: Some(SessionId(0)), epoch, last_received: 0, ..agent_hello }
+                .encode()
+        }
         None => GOODBYE.to_vec(),
     };
     let _ = link.writer.write_all(&bytes).await;
     link.guard.closed().await;
 }
 
-/// Sends the goodbye and waits for the connection to close.
-pub(super) async fn send_goodbye(link: &mut Link) {
+/// Sends the goodbye message and waits for the connection to close.
+pub(super) async fn send_goodbye(link: &mut AgentLink) {
     let _ = link.writer.write_all(GOODBYE).await;
     let _ = timeout(CLOSE_TIMEOUT, link.guard.closed()).await;
 }
 
-/// Returns the last line of the peer's stderr, formatted as a suffix for an error message.
-pub(crate) async fn stderr_suffix(link: &mut Link) -> String {
+/// Returns the last line of the agent's stderr, formatted as a suffix for an error message.
+pub(crate) async fn stderr_suffix(link: &mut AgentLink) -> String {
     match link.stderr.wait_for_text().await.trim() {
         "" => String::new(),
-        words => format!("; stderr: {}", words.lines().next_back().unwrap_or_default()),
+        stderr => format!("; stderr: {}", stderr.lines().next_back().unwrap_or_default()),
     }
 }
 
-impl HostTask {
-    /// A paused manager must not connect: it would displace the next manager's connection, and it cannot configure an agent.
+impl HostSupervisor {
+    /// Waits while the batch is paused for a handover. A paused manager must not connect, because it would displace the
+    /// next manager's connection and could not configure the agent.
     pub(super) async fn wait_while_paused(&self) {
-        self.common.gate.clone().opened(0).await;
+        self.context.gate.clone().wait_until_open(0).await;
     }
 
-    /// Launches an agent, or connects to the running one, and reads its hello.
-    pub(super) async fn launch(&self, deadline: Deadline) -> Result<Agent, LaunchError> {
-        let common = &self.common;
+    /// Launches an agent, or connects to the running one, and reads its hello message.
+    pub(super) async fn launch(&self, deadline: LaunchDeadline) -> Result<LaunchedAgent, LaunchError> {
+        let context = &self.context;
         let started_at = Instant::now();
-        let attempt = async {
-            let mut link =
-                self.launcher.launch(&common.launching, &rendezvous_name(common.secret, &self.host.name)).await?;
-            let (hello, decoder) = read_hello(&mut link, common.accepted_builds).await?;
-            Ok(Agent { link, hello, decoder, took: started_at.elapsed() })
+        let launch = async {
+            let mut link = self
+                .launcher
+                .launch(&context.launch_context, &rendezvous_name(context.secret, &self.host.name))
+                .await?;
+            let (hello, decoder) = read_hello(&mut link, context.accepted_builds).await?;
+            Ok(LaunchedAgent { link, hello, decoder, connect_time: started_at.elapsed() })
         };
-        deadline.run(attempt).await.unwrap_or_else(|_| Err(LaunchError::too_slow(common.start_timeout)))
+        deadline.run(launch).await.unwrap_or_else(|_| Err(LaunchError::timed_out(context.start_timeout)))
     }
 
-    /// Returns the first message to a new worker.
-    pub(super) fn configuration(&self, capacity: &Capacity) -> Vec<u8> {
-        let millis = |span: Duration| span.as_millis() as u64;
-        let configure = Configure {
-            batch: self.common.batch.to_string(),
+    /// Encodes the `Configure` message, which is the first message of a new session.
+    pub(super) fn encode_config(&self, capacity: &WorkerCapacity) -> Vec<u8> {
+        let to_millis = |duration: Duration| duration.as_millis() as u64;
+        let config = SessionConfig {
+            batch: self.context.batch.to_string(),
             host: self.host.name.clone(),
             slots: capacity.slots,
-            heartbeat_ms: millis(self.common.heartbeat),
-            lease_ms: millis(self.common.lease),
-            ends_with_channel: self.lease().is_zero(),
-            cache_bytes: self.common.cache_bytes,
-            reports_load: self.common.reports_load,
-            kept_key: kept_key(self.common.secret),
-            time_left_ms: capacity.loan.as_ref().and_then(|allocation| allocation.left).map(millis),
+            heartbeat_ms: to_millis(self.context.heartbeat_interval),
+            lease_ms: to_millis(self.context.lease),
+            exits_on_disconnect: self.lease().is_zero(),
+            cache_bytes: self.context.cache_bytes,
+            reports_load: self.context.reports_load,
+            retention_key: retention_key(self.context.secret),
+            remaining_time_ms: capacity
+                .allocation
+                .as_ref()
+                .and_then(|allocation| allocation.remaining_time)
+                .map(to_millis),
             declared_gpus: capacity.resources.get(GPU_RESOURCE).copied().or(capacity.gpus),
-            reports_gpus: self.common.reports_gpus,
+            reports_gpus: self.context.reports_gpus,
         };
-        titan_proto::codec::encode(&ToAgent::Configure(configure)).expect("a host's name was checked to be short")
+        titan_proto::codec::encode(&ToAgent::Configure(config)).expect("the length of the host name was validated")
     }
 
-    /// Returns the reply to an accepted agent's hello. It names the agent's build, since an agent refuses any other.
-    pub(super) fn hello(&self, agent: &Hello, session: SessionId, last_seen: u64, adopts: bool) -> Hello {
+    /// Builds the reply to an accepted agent's hello. The reply echoes the agent's build, because the agent rejects any
+    /// other.
+    pub(super) fn reply_hello(
+        &self,
+        agent_hello: &Hello,
+        session: SessionId,
+        last_received: u64,
+        adopts_attempts: bool,
+    ) -> Hello {
         Hello {
             version: PROTOCOL_VERSION,
-            role: Role::Manager,
-            build: agent.build.clone(),
+            role: PeerRole::Manager,
+            build: agent_hello.build.clone(),
             target: titan_platform::machine::target(),
             cores: titan_platform::machine::cores(),
             memory_bytes: titan_platform::machine::memory_bytes(),
             kernels: kernels::KERNELS.iter().map(|kernel| kernel.name().to_owned()).collect(),
-            batch: Some(self.common.batch.clone()),
+            batch: Some(self.context.batch.clone()),
             session: Some(session),
-            epoch: self.common.epoch,
-            last_seen,
-            is_alone: false,
-            adopts,
-            surroundings: Surroundings::default(),
+            epoch: self.context.epoch,
+            last_received,
+            is_sole_agent: false,
+            adopts_attempts,
+            environment: HostEnvironment::default(),
         }
     }
 }
@@ -202,15 +226,23 @@ impl HostTask {
 mod tests {
     use super::*;
 
+    const LOCAL: bool = true;
+    const REMOTE: bool = false;
+
     #[test]
-    fn a_host_that_kills_tasks_before_their_lease_expires_causes_a_warning() {
-        let said = |end_ms, lease, is_local| {
-            let end_after_logout = Some(Duration::from_millis(end_ms));
-            remarks(&Surroundings { end_after_logout, locale: None }, Duration::from_secs(lease), is_local).concat()
+    fn warns_if_logout_kills_tasks_before_lease_expires() {
+        let warnings = |kill_delay_ms, lease_secs, is_local| {
+            let logout_kill_delay = Some(Duration::from_millis(kill_delay_ms));
+            environment_warnings(
+                &HostEnvironment { logout_kill_delay, locale_fallback: None },
+                Duration::from_secs(lease_secs),
+                is_local,
+            )
+            .concat()
         };
-        let usual = said(10_000, 600, false);
-        assert!(usual.contains("kills your tasks 10 s after "), "{usual}");
-        assert!(said(0, 600, false).contains("kills your tasks immediately after"));
-        assert_eq!([said(10_000, 5, false), said(0, 0, false), said(0, 600, true)], ["", "", ""]);
+        let warning = warnings(10_000, 600, REMOTE);
+        assert!(warning.contains("kills your tasks 10 s after "), "{warning}");
+        assert!(warnings(0, 600, REMOTE).contains("kills your tasks immediately after"));
+        assert_eq!([warnings(10_000, 5, REMOTE), warnings(0, 0, REMOTE), warnings(0, 600, LOCAL)], ["", "", ""]);
     }
 }

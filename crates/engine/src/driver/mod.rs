@@ -1,42 +1,45 @@
-//! Connects a manager to agents, clients and the clock. The same driver runs a batch in the foreground and on the leader of
-//! a detached batch; only the log, the transport and the sinks that it is given differ.
+//! Connects a manager to agents, clients and the clock. The same driver runs a batch in the foreground and on the
+//! leader of a detached batch; only its journal, transport and sinks differ.
 //!
-//! - This file: the loop. One `select!` waits for all inputs; handling them is synchronous. [`clock`]: its time.
-//! - [`recorder`]: the manager and its log. [`follower`]: replays another manager's log instead of driving agents.
-//! - [`events`]: turns inputs into manager events. [`effects`]: carries out the effects that involve agents.
-//! - [`requests`], [`control`], [`additions`], [`updates`], [`handover`]: clients' requests.
-//! - [`host`], [`session`], [`handshake`], [`backoff`], [`connection`], [`ack_gate`], [`offers`], [`result_writer`],
-//!   [`throttle`], [`disconnect`]: the task that serves one host. [`messages`]: what it exchanges with the loop.
-//! - [`allocations`]: Slurm nodes and Kubernetes pods. [`staging`]: a task's input files.
-//! - [`notification`], [`notify`], [`timeline`], [`ended`]: what observers, reports and the caller learn.
+//! This file contains the event loop. A single `select!` waits for all inputs, and their handlers are synchronous.
+//!
+//! - [`batch_core`]: the manager with its journal and sinks. [`clock`]: the manager's time source.
+//! - [`follower`]: replays another manager's journal instead of driving agents.
+//! - [`events`]: turns inputs into manager events. [`effects`]: performs the effects that involve agents.
+//! - [`requests`], [`control`], [`additions`], [`service_updates`], [`handover`]: handle client requests.
+//! - [`supervisor`], [`session`], [`handshake`], [`backoff`], [`disconnect`]: the async task that supervises each host.
+//!   [`messages`]: its messages to and from the event loop.
+//! - [`connection`], [`ack_gate`], [`offered_files`], [`result_writer`], [`throttle`]: the connection to an agent.
+//! - [`allocations`]: Slurm nodes and Kubernetes pods. [`staging`]: prepares a task's input files.
+//! - [`notification`], [`reporting`], [`timeline`], [`run_report`]: information for observers, reports and the caller.
 
 pub(crate) mod ack_gate;
 pub(crate) mod additions;
 pub(crate) mod allocations;
 mod backoff;
+pub(crate) mod batch_core;
 pub(crate) mod clock;
 pub(crate) mod connection;
 mod control;
 mod disconnect;
 mod effects;
-mod ended;
 mod events;
 pub mod follower;
 mod handover;
 pub mod handshake;
-pub(crate) mod host;
 pub(crate) mod messages;
 pub mod notification;
-mod notify;
-mod offers;
-pub(crate) mod recorder;
+mod offered_files;
+mod reporting;
 mod requests;
 mod result_writer;
+mod run_report;
+pub(crate) mod service_updates;
 mod session;
 pub(crate) mod staging;
+pub(crate) mod supervisor;
 pub(crate) mod throttle;
 mod timeline;
-pub(crate) mod updates;
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
@@ -44,383 +47,409 @@ use std::time::Duration;
 
 use titan_collections::{SortedMap, SortedSet};
 use titan_launch::{Allocator, Launcher};
-use titan_manager::journal::past::Warnings;
-use titan_manager::{Event, HostId, JobSpec, Manager, WorkerId};
-use titan_project::reuse::Reuse;
+use titan_manager::journal::recovered::RecordedWarnings;
+use titan_manager::{HostId, JobSpec, Manager, ManagerEvent, WorkerId};
+use titan_project::reuse::ReuseCache;
 use titan_store::dir::BatchDir;
-use titan_store::ending::{Ending, Endings};
-use titan_store::logs::Logs;
-use titan_store::request::Call;
+use titan_store::request::RequestEnvelope;
+use titan_store::service_logs::ServiceLogWriter;
+use titan_store::shutdown::{ShutdownReason, ShutdownReceiver};
 use titan_store::system::boxed;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinError, JoinSet};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 
 use crate::tasks::JobTasks;
-use crate::tasks::feed::Fed;
-use additions::Additions;
-use allocations::Allocations;
-pub use ended::{Disposition, Ended};
-use handover::Handover;
-use host::{Common, HostTask};
+use crate::tasks::feed::FeedEvent;
+use additions::HostAdditions;
+use allocations::AllocationPools;
+use batch_core::BatchCore;
+use handover::HandoverPhase;
 use messages::{HostEvent, WorkerCommand};
 use notification::Notification;
-use recorder::Recorder;
-use requests::Uncommitted;
-use staging::Staging;
-use timeline::Timeline;
-use updates::Services;
+use requests::UncommittedRequest;
+pub use run_report::{BatchDisposition, RunReport};
+use service_updates::ServiceVersions;
+use staging::TaskStaging;
+use supervisor::{HostSupervisor, SupervisorContext};
+use timeline::TimelineTracker;
 
-/// Maximum number of host events that wait for the driver. Beyond it, connections stop reading.
+/// Capacity of the host event channel. Connections stop reading while it is full.
 pub(crate) const MAX_HOST_EVENTS: usize = 1_024;
-/// Maximum number of inputs of one kind that are handled together.
-const MAX_INPUTS_AT_ONCE: usize = 256;
-/// Time between two calls of [`Observer::tick`].
+/// Maximum number of messages taken from one channel per iteration of the event loop.
+const MAX_EVENTS_PER_RECV: usize = 256;
+/// Interval between calls to [`BatchObserver::on_refresh`].
 const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Receives notifications of what happens in a batch.
-pub trait Observer {
-    fn note(&mut self, notification: &Notification);
+/// Receives the notifications and status updates of a running batch.
+pub trait BatchObserver {
+    fn on_notification(&mut self, notification: &Notification);
 
-    /// Returns true to receive every message of every session.
-    fn wants_sessions(&self) -> bool;
+    /// Returns true if the observer wants a notification for every protocol message.
+    fn traces_messages(&self) -> bool;
 
-    /// Shows the manager's current state. Called ten times a second.
-    fn tick(&mut self, manager: &Manager);
+    /// Called ten times per second to display the manager's current state.
+    fn on_refresh(&mut self, manager: &Manager);
 
-    /// Updates the status that other processes read, because a client is about to hear that it has changed.
-    fn publish(&mut self, _manager: &Manager) {}
+    /// Updates the status that other processes read. Called before a request is acknowledged, so that the client never
+    /// reads a stale status afterward.
+    fn publish_status(&mut self, _manager: &Manager) {}
 }
 
-pub(crate) struct Settings {
-    /// Time between two ticks of the manager.
-    pub tick: Duration,
-    /// Time that tasks get to stop.
+pub(crate) struct DriverSettings {
+    /// Interval between the manager's periodic ticks.
+    pub tick_interval: Duration,
+    /// Maximum time to wait for tasks to stop.
     pub stop_timeout: Duration,
-    /// True if all tasks contribute to one output, so that a result that cannot be stored ends the batch.
+    /// Whether all tasks contribute to one output. If so, a failure to store any result stops the batch.
     pub has_single_output: bool,
     pub has_checkpoints: bool,
-    /// True if output is printed in task order.
+    /// Whether output is printed in task order.
     pub keeps_order: bool,
-    pub reuse: Reuse,
+    pub reuse: ReuseCache,
 }
 
-/// The jobs of a batch.
-pub(crate) struct Jobs<'a> {
-    pub sources: Vec<Arc<dyn JobTasks>>,
-    pub staging: Staging,
-    pub services: Services<'a>,
+/// The per-job state that a driver starts with.
+pub(crate) struct DriverJobs<'a> {
+    pub job_tasks: Vec<Arc<dyn JobTasks>>,
+    pub staging: TaskStaging,
+    pub services: ServiceVersions<'a>,
 }
 
-/// The hosts of a batch, and the signals that their tasks obey.
-pub(crate) struct Hosts<'a> {
-    pub additions: Additions<'a>,
-    pub tasks: Vec<HostTask>,
-    pub allocations: Allocations,
-    pub pause: watch::Sender<bool>,
-    pub stop: watch::Sender<bool>,
+/// The host supervisors that a driver starts with, and the channels that pause and stop them.
+pub(crate) struct DriverHosts<'a> {
+    pub host_additions: HostAdditions<'a>,
+    pub supervisors: Vec<HostSupervisor>,
+    pub allocations: AllocationPools,
+    pub pause_tx: watch::Sender<bool>,
+    pub stop_tx: watch::Sender<bool>,
 }
 
-pub(crate) struct Inputs {
-    pub hosts: mpsc::Receiver<HostEvent>,
-    pub fed: mpsc::Receiver<Fed>,
-    pub requests: mpsc::Receiver<Call>,
+pub(crate) struct DriverInputs {
+    pub host_events: mpsc::Receiver<HostEvent>,
+    pub feed_events: mpsc::Receiver<FeedEvent>,
+    pub requests: mpsc::Receiver<RequestEnvelope>,
 }
 
-/// A worker whose session is open.
-struct Connected {
+/// The driver's handle to a worker with an open session.
+struct WorkerHandle {
     host: HostId,
     commands: mpsc::UnboundedSender<Vec<WorkerCommand>>,
-    /// Commands that are sent together, because waking the connection costs more than a command.
+    /// Commands to send with the next flush. They are batched because waking the connection costs more than handling a
+    /// command.
     outbox: Vec<WorkerCommand>,
-    /// True if the worker reads input files where they are.
+    /// Whether the worker runs on this machine, and so reads input files in place.
     is_local: bool,
     slots: u32,
-    /// True if the connection is broken, and reconnecting has failed.
-    is_away: bool,
+    /// Whether the connection was lost and at least one attempt to reconnect has failed.
+    is_disconnected: bool,
 }
 
-/// The running task of a host.
-struct Started {
+/// A handle to a running [`HostSupervisor`].
+struct SupervisorHandle {
     host: HostId,
     launcher: Arc<dyn Launcher>,
-    common: Weak<Common>,
-    task: AbortHandle,
+    context: Weak<SupervisorContext>,
+    abort_handle: AbortHandle,
 }
 
-/// Why the loop ended.
-enum Exit {
+/// The reason why the event loop exited.
+enum LoopExit {
     Finished,
-    /// A second signal, or a bug: nothing is waited for.
+    /// A second signal arrived or a thread panicked, so the driver exits without waiting for tasks or sinks.
     Aborted,
     /// The batch was detached, and the next manager adopts the agents on these hosts.
     HandedOver(SortedSet<HostId>),
 }
 
-/// A running batch.
-pub(crate) struct Driver<'a> {
-    recorder: Recorder<'a>,
+/// Runs a batch by feeding events to its manager and performing the manager's effects.
+pub(crate) struct BatchDriver<'a> {
+    core: BatchCore<'a>,
     directory: &'a BatchDir,
-    settings: Settings,
-    inputs: Inputs,
-    sources: Vec<Arc<dyn JobTasks>>,
-    staging: Staging,
-    services: Services<'a>,
-    service_logs: Logs,
-    unstarted_hosts: Vec<HostTask>,
-    started: Vec<Started>,
-    additions: Additions<'a>,
-    connections: SortedMap<WorkerId, Connected>,
-    allocations: Allocations,
-    pause: watch::Sender<bool>,
-    stop: watch::Sender<bool>,
-    timeline: Timeline,
-    uncommitted: VecDeque<Uncommitted>,
-    handover: Handover,
-    /// Number of consecutive results that could not be stored.
-    unstored: u32,
-    /// The warnings that this and earlier managers have logged.
-    warnings: Warnings,
-    /// Number of results that are left to a resume.
-    undelivered: u32,
-    /// When a signal or a request first asked the batch to stop.
+    settings: DriverSettings,
+    inputs: DriverInputs,
+    job_tasks: Vec<Arc<dyn JobTasks>>,
+    staging: TaskStaging,
+    services: ServiceVersions<'a>,
+    service_logs: ServiceLogWriter,
+    pending_supervisors: Vec<HostSupervisor>,
+    running_supervisors: Vec<SupervisorHandle>,
+    host_additions: HostAdditions<'a>,
+    workers: SortedMap<WorkerId, WorkerHandle>,
+    allocations: AllocationPools,
+    pause_tx: watch::Sender<bool>,
+    stop_tx: watch::Sender<bool>,
+    timeline: TimelineTracker,
+    uncommitted_requests: VecDeque<UncommittedRequest>,
+    handover: HandoverPhase,
+    consecutive_store_failures: u32,
+    /// Warnings that this or an earlier manager has already journaled.
+    warnings: RecordedWarnings,
+    /// Number of results whose delivery is deferred until the batch is resumed.
+    undelivered_count: u32,
+    /// When a signal or a client first requested that the batch stop.
     stop_requested_at: Option<Instant>,
 }
 
-impl<'a> Driver<'a> {
+impl<'a> BatchDriver<'a> {
     pub(crate) fn new(
-        recorder: Recorder<'a>,
+        core: BatchCore<'a>,
         directory: &'a BatchDir,
-        settings: Settings,
-        Jobs { sources, staging, services }: Jobs<'a>,
-        Hosts { additions, tasks, allocations, pause, stop }: Hosts<'a>,
-        inputs: Inputs,
-        warnings: Warnings,
+        settings: DriverSettings,
+        DriverJobs { job_tasks, staging, services }: DriverJobs<'a>,
+        DriverHosts { host_additions, supervisors, allocations, pause_tx, stop_tx }: DriverHosts<'a>,
+        inputs: DriverInputs,
+        warnings: RecordedWarnings,
     ) -> Self {
         Self {
-            recorder,
+            core,
             directory,
             settings,
             inputs,
-            sources,
+            job_tasks,
             staging,
             services,
-            service_logs: Logs::of(directory.path()),
-            unstarted_hosts: tasks,
-            started: Vec::new(),
-            additions,
-            connections: SortedMap::new(),
+            service_logs: ServiceLogWriter::new(directory.path()),
+            pending_supervisors: supervisors,
+            running_supervisors: Vec::new(),
+            host_additions,
+            workers: SortedMap::new(),
             allocations,
-            pause,
-            stop,
-            timeline: Timeline::new(Instant::now()),
-            uncommitted: VecDeque::new(),
-            handover: Handover::None,
-            unstored: 0,
+            pause_tx,
+            stop_tx,
+            timeline: TimelineTracker::new(Instant::now()),
+            uncommitted_requests: VecDeque::new(),
+            handover: HandoverPhase::Inactive,
+            consecutive_store_failures: 0,
             warnings,
-            undelivered: 0,
+            undelivered_count: 0,
             stop_requested_at: None,
         }
     }
 
-    /// Runs the jobs until all have ended, then disconnects from the hosts. `is_cancelled`: the log has a request to cancel.
-    pub(crate) async fn run(mut self, jobs: Vec<JobSpec>, is_cancelled: bool, endings: &mut Endings) -> Ended {
-        for host in self.unstarted_hosts.iter().map(|host| host.id).collect::<Vec<_>>() {
-            self.handle(Event::HostStarting { host });
+    /// Runs all jobs to completion, then disconnects from the hosts.
+    ///
+    /// `is_cancelled` is true if the journal already contains a cancel request.
+    pub(crate) async fn run(
+        mut self,
+        jobs: Vec<JobSpec>,
+        is_cancelled: bool,
+        shutdown: &mut ShutdownReceiver,
+    ) -> RunReport {
+        for host in self.pending_supervisors.iter().map(|supervisor| supervisor.id).collect::<Vec<_>>() {
+            self.handle_event(ManagerEvent::HostStarting { host });
         }
         for host in self.allocations.hosts().collect::<Vec<_>>() {
-            self.handle(Event::HostLater { host });
-            self.notify(&Notification::Unneeded { host });
+            self.handle_event(ManagerEvent::HostOnDemand { host });
+            self.notify(&Notification::HostUnneeded { host });
         }
-        // The manager knows every restored task before any agent reports what it runs.
-        self.handle(Event::Submit(jobs));
+        // Submit the jobs before starting any supervisor, so that the manager knows every restored task when agents
+        // report their attempts.
+        self.handle_event(ManagerEvent::Submit(jobs));
         if is_cancelled {
             self.cancel();
         }
-        let mut tasks = JoinSet::new();
-        self.start_hosts(&mut tasks);
-        let exit = self.decide(&mut tasks, endings).await;
+        let mut join_set = JoinSet::new();
+        self.spawn_supervisors(&mut join_set);
+        let exit = self.run_event_loop(&mut join_set, shutdown).await;
         self.inputs.requests.close();
-        self.additions.new_host = None;
-        self.unstarted_hosts.clear();
-        let started = std::mem::take(&mut self.started);
+        self.host_additions.supervisor_factory = None;
+        self.pending_supervisors.clear();
+        let supervisors = std::mem::take(&mut self.running_supervisors);
         self.close_timeline();
         match exit {
-            Exit::HandedOver(adopted) => self.leave(tasks, started, &adopted, endings).await,
+            LoopExit::HandedOver(adopted_hosts) => {
+                self.finish_handover(join_set, supervisors, &adopted_hosts, shutdown).await
+            }
             exit => {
-                let ended = self.finish(tasks, matches!(exit, Exit::Aborted), endings).await;
-                let unreleased = started.iter().filter_map(|it| it.launcher.allocator()?.held()).collect();
-                Ended { unreleased, ..ended }
+                let report = self.finish(join_set, matches!(exit, LoopExit::Aborted), shutdown).await;
+                let unreleased_allocations = supervisors
+                    .iter()
+                    .filter_map(|supervisor| supervisor.launcher.allocator()?.job_id_to_cancel())
+                    .collect();
+                RunReport { unreleased_allocations, ..report }
             }
         }
     }
 
-    fn start_hosts(&mut self, tasks: &mut JoinSet<()>) {
-        let start = |host: HostTask| Started {
-            host: host.id,
-            launcher: Arc::clone(&host.launcher),
-            common: Arc::downgrade(&host.common),
-            task: tasks.spawn(boxed(host.run())),
+    fn spawn_supervisors(&mut self, join_set: &mut JoinSet<()>) {
+        let spawn = |supervisor: HostSupervisor| SupervisorHandle {
+            host: supervisor.id,
+            launcher: Arc::clone(&supervisor.launcher),
+            context: Arc::downgrade(&supervisor.context),
+            abort_handle: join_set.spawn(boxed(supervisor.run())),
         };
-        self.started.extend(self.unstarted_hosts.drain(..).map(start));
+        self.running_supervisors.extend(self.pending_supervisors.drain(..).map(spawn));
     }
 
-    async fn decide(&mut self, tasks: &mut JoinSet<()>, endings: &mut Endings) -> Exit {
-        let mut ticks = interval(self.settings.tick);
+    async fn run_event_loop(&mut self, join_set: &mut JoinSet<()>, shutdown: &mut ShutdownReceiver) -> LoopExit {
+        let mut ticks = interval(self.settings.tick_interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut refreshes = interval(REFRESH_INTERVAL);
         refreshes.set_missed_tick_behavior(MissedTickBehavior::Skip);
         let mut host_events = Vec::new();
-        let mut fed = Vec::new();
+        let mut feed_events = Vec::new();
         let mut workers_dropped_at = None;
         let mut halt_deadline = None;
-        while !self.is_over() {
-            let wake = self.recorder.manager.next_wake().map(|wake| self.recorder.clock.instant(wake));
-            let stop_deadline = workers_dropped_at.or(self.stop_requested_at).map(|at| at + self.settings.stop_timeout);
-            let is_halting = stop_deadline.is_none() && self.recorder.manager.is_stopping_tasks();
+        while !self.is_finished() {
+            let wakeup = self.core.manager.next_wakeup().map(|wakeup| self.core.clock.to_instant(wakeup));
+            let stop_deadline =
+                workers_dropped_at.or(self.stop_requested_at).map(|start_time| start_time + self.settings.stop_timeout);
+            let is_halting = stop_deadline.is_none() && self.core.manager.is_stopping_tasks();
             halt_deadline =
                 is_halting.then(|| halt_deadline.unwrap_or_else(|| Instant::now() + self.settings.stop_timeout));
-            self.send_out();
-            // The next manager would not know of an agent on a host whose addition is not committed.
-            if self.uncommitted.is_empty() {
-                self.start_hosts(tasks);
+            self.flush_outboxes();
+            // Start an added host only after its addition is committed. Otherwise the next manager might not know about
+            // its agent.
+            if self.uncommitted_requests.is_empty() {
+                self.spawn_supervisors(join_set);
             }
             tokio::select! {
-                1.. = self.inputs.hosts.recv_many(&mut host_events, MAX_INPUTS_AT_ONCE) => self.on_host_events(&mut host_events),
-                1.. = self.inputs.fed.recv_many(&mut fed, MAX_INPUTS_AT_ONCE), if stop_deadline.is_none() => self.on_fed(&mut fed),
-                Some(call) = self.inputs.requests.recv() => self.on_request(call),
-                Some(joined) = tasks.join_next() => resume_panic(joined),
+                1.. = self.inputs.host_events.recv_many(&mut host_events, MAX_EVENTS_PER_RECV) => self.on_host_events(&mut host_events),
+                1.. = self.inputs.feed_events.recv_many(&mut feed_events, MAX_EVENTS_PER_RECV), if stop_deadline.is_none() => self.on_feed_events(&mut feed_events),
+                Some(envelope) = self.inputs.requests.recv() => self.on_request(envelope),
+                Some(result) = join_set.join_next() => propagate_panic(result),
                 staged = self.staging.next() => self.on_staged(staged),
-                progress = self.recorder.progress() => self.on_progress(progress),
-                _ = ticks.tick() => self.handle(Event::Tick),
-                () = until(wake) => self.handle(Event::Tick),
+                progress = self.core.next_progress() => self.on_progress(progress),
+                _ = ticks.tick() => self.handle_event(ManagerEvent::Tick),
+                () = sleep_until_deadline(wakeup) => self.handle_event(ManagerEvent::Tick),
                 _ = refreshes.tick() => {
                     self.refresh();
-                    if let Some(adopted) = self.advance_handover().await {
-                        return Exit::HandedOver(adopted);
+                    if let Some(adopted_hosts) = self.advance_handover().await {
+                        return LoopExit::HandedOver(adopted_hosts);
                     }
                 }
-                ending = endings.next() => if self.on_ending(ending) {
-                    return Exit::Aborted;
+                reason = shutdown.next() => if self.on_shutdown(reason) {
+                    return LoopExit::Aborted;
                 },
-                () = until(halt_deadline) => {
+                () = sleep_until_deadline(halt_deadline) => {
                     halt_deadline = None;
-                    self.handle(Event::StopTimedOut);
+                    self.handle_event(ManagerEvent::StopTimedOut);
                 }
-                () = until(stop_deadline) => match workers_dropped_at.replace(Instant::now()) {
+                // The first timeout drops the workers. A second one exits the loop even if the manager has not finished.
+                () = sleep_until_deadline(stop_deadline) => match workers_dropped_at.replace(Instant::now()) {
                     None => self.drop_workers(),
                     Some(_) => break,
                 },
             }
         }
-        Exit::Finished
+        LoopExit::Finished
     }
 
-    async fn finish(mut self, tasks: JoinSet<()>, mut is_aborted: bool, endings: &mut Endings) -> Ended {
+    async fn finish(
+        mut self,
+        join_set: JoinSet<()>,
+        mut is_aborted: bool,
+        shutdown: &mut ShutdownReceiver,
+    ) -> RunReport {
         self.acknowledge_committed();
-        self.uncommitted.clear();
-        self.recorder.sink.lift_limits();
-        self.recorder.abandon().into_iter().for_each(|effect| self.apply(effect));
-        self.send_out();
-        // No host is needed any more, although the sinks may still have much to do.
-        self.stop.send_replace(true);
+        self.uncommitted_requests.clear();
+        self.core.sink.lift_limits();
+        self.core.abandon().into_iter().for_each(|effect| self.apply_effect(effect));
+        self.flush_outboxes();
+        // Release the hosts now, because the sinks may take much longer to finish.
+        self.stop_tx.send_replace(true);
         let deadline = disconnect::deadline(Instant::now(), self.stop_requested_at);
-        self.recorder.ended.is_open = self.recorder.manager.counts().is_growing;
+        self.core.report.has_open_jobs = self.core.manager.counts().is_growing;
         if !is_aborted {
-            // After a signal, a reader of stdout that does not read can delay the exit only for so long.
-            let limit = if self.recorder.ended.ending.is_some() { self.settings.stop_timeout } else { Duration::MAX };
+            // After a signal, limit the wait, so that a stalled reader of stdout cannot block the exit.
+            let sink_timeout =
+                if self.core.report.shutdown_reason.is_some() { self.settings.stop_timeout } else { Duration::MAX };
             is_aborted = tokio::select! {
-                finished = timeout(limit, self.recorder.finish_sinks(endings)) => finished.unwrap_or(false),
-                never = disconnect::discard_events(&mut self.inputs.hosts) => match never {},
+                result = timeout(sink_timeout, self.core.finish_sinks(shutdown)) => result.unwrap_or(false),
+                never = disconnect::discard_events(&mut self.inputs.host_events) => match never {},
             };
         }
-        self.recorder.stop_sinks().await;
-        if self.recorder.ended.disposition == Disposition::Cancelled
-            && self.recorder.ended.written.is_none()
-            && self.recorder.sink.prints()
+        self.core.stop_sinks().await;
+        if self.core.report.disposition == BatchDisposition::Cancelled
+            && self.core.report.sink_reports.is_none()
+            && self.core.sink.has_printer()
         {
-            self.directory.keep_unprinted().unwrap_or_else(|error| self.recorder.fail(error));
+            self.directory.keep_unprinted().unwrap_or_else(|error| self.core.fail(error));
         }
-        self.wait_for_disconnect(tasks, deadline, is_aborted, endings).await;
-        self.recorder.ended
+        self.wait_for_disconnect(join_set, deadline, is_aborted, shutdown).await;
+        self.core.report
     }
 
-    /// Drops the connections to the adopted hosts without a message, and tells the other agents to exit.
-    async fn leave(
+    /// Silently drops the connections to the adopted hosts, so that their agents keep running. Shuts down all other
+    /// agents.
+    async fn finish_handover(
         mut self,
-        mut tasks: JoinSet<()>,
-        mut started: Vec<Started>,
-        adopted: &SortedSet<HostId>,
-        endings: &mut Endings,
-    ) -> Ended {
-        started.retain(|it| adopted.contains(&it.host));
-        // Dropping this would start the guard, which cancels the allocations that have not been handed over.
-        let common = started.first().and_then(|it| it.common.upgrade());
-        started.iter().for_each(|it| it.task.abort());
-        while started.iter().any(|it| !it.task.is_finished()) {
-            tasks.join_next().await.into_iter().for_each(resume_panic);
+        mut join_set: JoinSet<()>,
+        mut supervisors: Vec<SupervisorHandle>,
+        adopted_hosts: &SortedSet<HostId>,
+        shutdown: &mut ShutdownReceiver,
+    ) -> RunReport {
+        supervisors.retain(|supervisor| adopted_hosts.contains(&supervisor.host));
+        // Keep the context alive until the allocations are handed over. Dropping it runs a cleanup guard, which would
+        // cancel them.
+        let context = supervisors.first().and_then(|supervisor| supervisor.context.upgrade());
+        supervisors.iter().for_each(|supervisor| supervisor.abort_handle.abort());
+        while supervisors.iter().any(|supervisor| !supervisor.abort_handle.is_finished()) {
+            join_set.join_next().await.into_iter().for_each(propagate_panic);
         }
-        started.iter().filter_map(|it| it.launcher.allocator()).for_each(Allocator::hand_over);
-        drop(common);
-        self.stop.send_replace(true);
-        self.pause.send_replace(false);
-        self.wait_for_disconnect(tasks, disconnect::deadline(Instant::now(), None), false, endings).await;
-        self.recorder.leave().await
+        supervisors.iter().filter_map(|supervisor| supervisor.launcher.allocator()).for_each(Allocator::hand_over);
+        drop(context);
+        self.stop_tx.send_replace(true);
+        self.pause_tx.send_replace(false);
+        self.wait_for_disconnect(join_set, disconnect::deadline(Instant::now(), None), false, shutdown).await;
+        self.core.detach().await
     }
 
     fn refresh(&mut self) {
         self.update_timeline();
-        self.recorder.refresh();
-        let events = self.allocations.review(&self.recorder.manager, Instant::now());
-        events.into_iter().for_each(|event| self.handle(event));
+        self.core.refresh();
+        let events = self.allocations.autoscale(&self.core.manager, Instant::now());
+        events.into_iter().for_each(|event| self.handle_event(event));
     }
 
-    /// Starts to stop the batch. Returns true if the driver must exit at once.
-    fn on_ending(&mut self, ending: Ending) -> bool {
-        let is_second = self.recorder.ended.ending.is_some();
-        // A terminal that is closed may send its signal twice.
-        if is_second && ending == Ending::Hangup {
+    /// Starts a graceful shutdown. Returns true if the driver must exit immediately instead.
+    fn on_shutdown(&mut self, reason: ShutdownReason) -> bool {
+        let is_repeated = self.core.report.shutdown_reason.is_some();
+        // Closing a terminal may send SIGHUP twice.
+        if is_repeated && reason == ShutdownReason::Hangup {
             return false;
         }
-        self.recorder.ended.ending = Some(ending);
-        // After a bug, what is waited for may never come.
-        if is_second || ending == Ending::Bug {
+        self.core.report.shutdown_reason = Some(reason);
+        // After a panic, a graceful shutdown could wait forever.
+        if is_repeated || reason == ShutdownReason::Bug {
             return true;
         }
-        self.notify(&Notification::Stopping(ending));
+        self.notify(&Notification::Stopping(reason));
         self.request_stop();
         false
     }
 
     fn request_stop(&mut self) {
-        self.recorder.sink.lift_limits();
+        self.core.sink.lift_limits();
         self.stop_requested_at.get_or_insert_with(Instant::now);
-        self.handle(Event::Cancel);
+        self.handle_event(ManagerEvent::Cancel);
     }
 
-    fn is_over(&self) -> bool {
-        self.recorder.ended.verdict.is_some() || self.recorder.ended.write_error.is_some()
+    fn is_finished(&self) -> bool {
+        self.core.report.completion.is_some() || self.core.report.write_error.is_some()
     }
 
-    /// Gives up the workers whose tasks did not stop in time.
+    /// Declares all workers lost, because their tasks did not stop in time.
     fn drop_workers(&mut self) {
-        for worker in self.connections.keys().copied().collect::<Vec<_>>() {
-            self.handle(Event::SessionLost { worker, is_dead: false });
+        for worker in self.workers.keys().copied().collect::<Vec<_>>() {
+            self.handle_event(ManagerEvent::SessionLost { worker, is_dead: false });
         }
-        self.handle(Event::StopTimedOut);
+        self.handle_event(ManagerEvent::StopTimedOut);
     }
 }
 
-async fn until(deadline: Option<Instant>) {
+/// Sleeps until the deadline, or forever if there is none.
+async fn sleep_until_deadline(deadline: Option<Instant>) {
     match deadline {
         Some(deadline) => sleep_until(deadline).await,
         None => std::future::pending().await,
     }
 }
 
-/// Propagates the panic of a host's task.
-fn resume_panic(joined: Result<(), JoinError>) {
-    if let Err(error) = joined
+/// Propagates a panic from a host supervisor.
+fn propagate_panic(result: Result<(), JoinError>) {
+    if let Err(error) = result
         && error.is_panic()
     {
         std::panic::resume_unwind(error.into_panic());

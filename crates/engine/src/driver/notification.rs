@@ -1,72 +1,72 @@
-//! Notifications of what happens in a batch, for progress, reports and logs.
+//! Notifications about a running batch, for progress displays, reports and logs.
 //!
-//! Host daemons send them to clients of other releases, so new variants go at the end.
+//! Host daemons send notifications to clients of other releases, so new variants must be added at the end.
 
 use serde::{Deserialize, Serialize};
 use titan_launch::LaunchError;
-use titan_manager::journal::{Aside, Traffic};
-use titan_manager::{HostId, Report, TaskEnd};
+use titan_manager::journal::{HostTraffic, TimelineEvent};
+use titan_manager::{HostId, ManagerReport, TaskOutcome};
 use titan_proto::id::TaskId;
-use titan_store::ending::Ending;
+use titan_store::shutdown::ShutdownReason;
 
-use super::messages::Joined;
+use super::messages::JoinInfo;
 
 /// An event that may be shown to the user.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Notification {
     /// A host's agent has completed its handshake.
-    Joined { host: HostId, joined: Joined },
+    HostJoined { host: HostId, info: JoinInfo },
     /// A warning about a host, shown once.
-    Remark { host: HostId, remark: String },
+    HostWarning { host: HostId, text: String },
     /// A launch failed and will be retried.
-    Trouble { host: HostId, error: LaunchError },
-    /// The scheduler has not allocated the host yet, for this reason.
-    Queued { host: HostId, reason: String },
+    LaunchFailed { host: HostId, error: LaunchError },
+    /// The cluster scheduler has not allocated the host yet.
+    AllocationQueued { host: HostId, reason: String },
     /// No task needs this host, so it has no allocation.
-    Unneeded { host: HostId },
-    /// A host's session is lost; its agent is being relaunched.
-    Lost { host: HostId, reason: String },
-    /// A host is disconnected; its agent keeps running while titan reconnects.
-    Away { host: HostId, reason: String },
+    HostUnneeded { host: HostId },
+    /// A host's session was lost, and its agent is being relaunched.
+    SessionLost { host: HostId, reason: String },
+    /// The connection to a host was lost. Its agent keeps running while Titan reconnects.
+    Disconnected { host: HostId, reason: String },
     /// An agent has reconnected.
-    Back { host: HostId },
-    /// titan has given up on a host for this batch.
-    Down { host: HostId, error: LaunchError },
-    /// A task left processes with these names running, and they were killed.
-    Left { host: HostId, task: TaskId, names: String },
-    /// A task has ended unsuccessfully.
-    Missed(TaskEnd),
+    Reconnected { host: HostId },
+    /// Titan has given up on a host for this batch.
+    HostDown { host: HostId, error: LaunchError },
+    /// A task left processes running, and they were killed. `names` lists their programs.
+    StrayProcesses { host: HostId, task: TaskId, names: String },
+    /// A task has failed or was cancelled.
+    TaskNotCompleted(TaskOutcome),
     /// A report from the manager.
-    Manager(Report),
-    /// No more tasks can be created; the existing ones keep running.
-    NoMoreTasks { reason: String },
-    /// A protocol message, for observers that trace them. `is_ours` means that titan sent it.
-    Said { host: HostId, is_ours: bool, message: String },
-    /// A signal has asked titan to exit.
-    Stopping(Ending),
-    /// No manager replica can be reached; the download keeps trying.
-    ManagersUnreachable { problem: String },
+    Manager(ManagerReport),
+    /// No more tasks can be created. The existing tasks keep running.
+    FeedFailed { reason: String },
+    /// A message to or from an agent, for observers that trace the protocol.
+    ProtocolMessage { host: HostId, is_outgoing: bool, message: String },
+    /// The batch is shutting down, usually because of a signal.
+    Stopping(ShutdownReason),
+    /// No manager replica is reachable. The download keeps retrying.
+    ManagersUnreachable { reason: String },
     /// The download has caught up with the replicated log.
-    UpToDate,
+    DownloadCaughtUp,
     /// The batch has been cancelled permanently.
     Cancelling,
-    /// Traffic to and from a host since the last such notification.
-    Moved { host: HostId, traffic: Traffic },
-    /// A detached batch cannot make progress for this reason.
+    /// Traffic to and from a host since the previous notification of this kind.
+    BytesTransferred { host: HostId, traffic: HostTraffic },
+    /// The batch cannot make progress.
     Blocked { reason: String },
-    /// A new checkpoint of a task is in the batch directory.
+    /// A task's new checkpoint was stored in the batch directory.
     CheckpointSaved { task: TaskId },
     /// The user has added a host.
     HostAdded { host: HostId, name: String },
 }
 
 impl Notification {
-    /// Returns the notification for a logged warning.
-    pub(super) fn of_warning(aside: &Aside) -> Option<Self> {
-        match aside {
-            Aside::Warning { host, text } => Some(Self::Remark { host: *host, remark: text.clone() }),
-            Aside::StrayProcesses { host, task, names } => {
-                Some(Self::Left { host: *host, task: *task, names: names.clone() })
+    /// Converts a journaled warning to a notification. Returns `None` if the event is not a warning.
+    pub(super) fn from_warning(event: &TimelineEvent) -> Option<Self> {
+        match event {
+            TimelineEvent::Warning { host, text } => Some(Self::HostWarning { host: *host, text: text.clone() }),
+            TimelineEvent::StrayProcesses { host, task, names } => {
+                Some(Self::StrayProcesses { host: *host, task: *task, names: names.clone() })
             }
             _ => None,
         }

@@ -1,65 +1,70 @@
-//! Handles clients' requests. One that changes the batch is validated, appended to the log and applied, but neither the
-//! client nor any agent hears of it before it is committed.
+//! Handles client requests. A request that changes the batch is validated, journaled and applied. Neither the client
+//! nor any agent sees its effects until it is committed.
 
-use titan_manager::journal::Entry;
-use titan_store::request::{Call, Request, Response};
+use titan_manager::journal::JournalEntry;
+use titan_store::request::{BatchRequest, BatchResponse, RequestEnvelope};
 use tokio::sync::oneshot;
 
 use super::notification::Notification;
-use super::{Disposition, Driver};
+use super::{BatchDisposition, BatchDriver};
 
-/// A request that was applied, and is acknowledged when the log is committed up to `position`.
-pub(super) struct Uncommitted {
+/// A request that has been applied, and is acknowledged once the journal is committed up to `position`.
+pub(super) struct UncommittedRequest {
     position: u64,
-    reply: oneshot::Sender<Response>,
+    reply: oneshot::Sender<BatchResponse>,
 }
 
-impl Driver<'_> {
-    pub(super) fn on_request(&mut self, Call { request, reply }: Call) {
+impl BatchDriver<'_> {
+    pub(super) fn on_request(&mut self, RequestEnvelope { request, reply }: RequestEnvelope) {
         if reply.is_closed() {
             // The client has withdrawn the request.
             return;
         }
-        let is_control = matches!(request, Request::Control { .. });
-        let applied = match request {
-            Request::Cancel => {
+        let is_control = matches!(request, BatchRequest::Control { .. });
+        let result = match request {
+            BatchRequest::Cancel => {
                 tracing::info!("cancel requested");
-                self.recorder.append(Entry::CancelRequested);
+                self.core.append_entry(JournalEntry::CancelRequested);
                 self.cancel();
                 Ok(())
             }
-            Request::UpdateServices(changes) => self.update_services(changes),
-            Request::Control { id, action } => self.control(id, action),
-            Request::Ping => return drop(reply.send(Ok(()))),
-            Request::ReadAllValues => return self.read_all_values(reply),
-            Request::Pause { adopted_hosts } => return self.drain(&adopted_hosts, reply),
+            BatchRequest::UpdateServices(updates) => self.update_services(updates),
+            BatchRequest::Control { id, action } => self.handle_control(id, action),
+            BatchRequest::Ping => return drop(reply.send(Ok(()))),
+            BatchRequest::ReadAllValues => return self.start_reading_values(reply),
+            BatchRequest::Pause { adopted_hosts } => return self.start_draining(&adopted_hosts, reply),
         };
-        match applied {
+        match result {
             Ok(()) => {
-                let written = self.recorder.journal.write([], None);
-                // A control may end the batch, which waits for the manager's records but not for later entries.
-                let position = if is_control { self.recorder.appended } else { written };
-                self.uncommitted.push_back(Uncommitted { position, reply });
+                let end_position = self.core.journal.write([], None);
+                // A control command may finish the batch, which waits only for the manager's records. The reply must
+                // therefore not wait for any later entries.
+                let position = if is_control { self.core.appended_position } else { end_position };
+                self.uncommitted_requests.push_back(UncommittedRequest { position, reply });
                 self.acknowledge_committed();
             }
-            Err(refusal) => drop(reply.send(Err(refusal))),
+            Err(rejection) => drop(reply.send(Err(rejection))),
         }
     }
 
-    /// Cancels the batch permanently. The request is in the log.
+    /// Cancels the batch permanently. The cancel request must already be in the journal.
     pub(super) fn cancel(&mut self) {
-        if std::mem::replace(&mut self.recorder.ended.disposition, Disposition::Cancelled) != Disposition::Cancelled {
+        if std::mem::replace(&mut self.core.report.disposition, BatchDisposition::Cancelled)
+            != BatchDisposition::Cancelled
+        {
             self.notify(&Notification::Cancelling);
             self.request_stop();
         }
     }
 
     pub(super) fn acknowledge_committed(&mut self) {
-        let committed = self.recorder.journal.committed_now();
-        if self.uncommitted.front().is_some_and(|request| request.position <= committed) {
-            self.recorder.observer.publish(&self.recorder.manager);
+        let committed_position = self.core.journal.committed_position();
+        if self.uncommitted_requests.front().is_some_and(|request| request.position <= committed_position) {
+            self.core.observer.publish_status(&self.core.manager);
         }
-        while let Some(request) = self.uncommitted.pop_front_if(|request| request.position <= committed) {
+        while let Some(request) =
+            self.uncommitted_requests.pop_front_if(|request| request.position <= committed_position)
+        {
             let _ = request.reply.send(Ok(()));
         }
     }

@@ -1,122 +1,139 @@
-//! Writes the results of one session to the spool, and checks them against their tasks' declared outputs.
+//! Writes the results of one session to the spool, and validates them against the declared outputs of their tasks.
 
 use std::io;
 
 use titan_collections::SortedMap;
-use titan_config::paths::named;
-use titan_manager::session_state::{Results, StoreError};
-pub(super) use titan_project::files::check::{OutputCheck, Refused};
+use titan_config::paths::error_with_path;
+use titan_manager::worker_session::{ResultStore, ResultStoreError};
+pub(super) use titan_project::files::check::{OutputCheck, OutputCheckError};
 use titan_proto::id::{AttemptId, TaskId};
-use titan_proto::message::{Fault, Outcome, ResultSummary};
-use titan_store::checkpoints::{Checkpoints, Incoming};
-use titan_store::journal::Journal;
-use titan_store::spool::arrivals::{SpoolError, Writer};
+use titan_proto::message::{AttemptOutcome, FailureCause, ResultSummary};
+use titan_store::checkpoints::{Checkpoints, IncomingCheckpoint};
+use titan_store::journal::BatchJournal;
+use titan_store::spool::writer::{SpoolError, SpoolWriter};
 
 /// Stores the results of one session.
 pub(crate) struct ResultWriter {
-    spool: Writer,
-    journal: Journal,
-    /// Log position of the last bytes that arrived, and of the last ones that were flushed.
-    logged: u64,
-    flushed: u64,
-    /// Checks for attempts that have output files.
+    spool: SpoolWriter,
+    journal: BatchJournal,
+    /// Journal position of the most recently received result bytes.
+    appended_position: u64,
+    flushed_position: u64,
+    /// Validators for the attempts that have output files.
     checks: SortedMap<AttemptId, OutputCheck>,
     checkpoints: Checkpoints,
-    incoming_checkpoints: SortedMap<AttemptId, Incoming>,
-    /// Local storage error that has not been reported yet.
+    incoming_checkpoints: SortedMap<AttemptId, IncomingCheckpoint>,
+    /// A local storage error that has not been reported yet.
     storage_error: Option<(AttemptId, io::Error)>,
 }
 
-/// Returns the maximum number of results that an agent may have in flight: one for each running or queued attempt, and
-/// two that cross with the message that ends them.
+/// Returns the maximum number of results that an agent may have in flight. The limit allows one for each running or
+/// queued attempt, plus two that race with the message that ends their attempts.
 pub(super) fn max_results_in_flight(slots: u32) -> usize {
-    (slots as usize).saturating_mul(1 + titan_manager::MAX_DEPTH as usize) + 2
+    (slots as usize).saturating_mul(1 + titan_manager::MAX_QUEUE_DEPTH as usize) + 2
 }
 
 impl ResultWriter {
-    pub(crate) fn new(spool: Writer, journal: Journal, checkpoints: Checkpoints) -> Self {
+    pub(crate) fn new(spool: SpoolWriter, journal: BatchJournal, checkpoints: Checkpoints) -> Self {
         let (checks, incoming_checkpoints) = Default::default();
-        Self { spool, journal, logged: 0, flushed: 0, checks, checkpoints, incoming_checkpoints, storage_error: None }
+        Self {
+            spool,
+            journal,
+            appended_position: 0,
+            flushed_position: 0,
+            checks,
+            checkpoints,
+            incoming_checkpoints,
+            storage_error: None,
+        }
     }
 
-    /// Accepts as many results at once as an agent with that many slots may send.
-    pub(crate) fn allow_slots(&mut self, slots: u32) {
-        self.spool.allow_parts(max_results_in_flight(slots));
+    /// Raises the limit on results in flight to match an agent with `slots` slots.
+    pub(crate) fn raise_limit_for_slots(&mut self, slots: u32) {
+        self.spool.raise_partial_limit(max_results_in_flight(slots));
     }
 
-    /// Registers the check for an attempt's result.
+    /// Registers the validator for an attempt's output files.
     pub(crate) fn set_check(&mut self, attempt: AttemptId, check: OutputCheck) {
         self.checks.insert(attempt, check);
     }
 
-    /// Adopts an attempt from an earlier epoch, of which `have` bytes are already stored.
-    pub(crate) fn adopt(&mut self, attempt: AttemptId, have: u64, mut check: Option<OutputCheck>) -> io::Result<()> {
+    /// Adopts an attempt from an earlier epoch. The first `stored_bytes` of its result are already in the spool.
+    pub(crate) fn adopt(
+        &mut self,
+        attempt: AttemptId,
+        stored_bytes: u64,
+        mut check: Option<OutputCheck>,
+    ) -> io::Result<()> {
         self.spool
-            .adopt(attempt, have, |bytes| {
+            .adopt(attempt, stored_bytes, |bytes| {
                 if let Some(check) = &mut check {
                     check.push(bytes);
                 }
             })
-            .inspect_err(|error| self.journal.storage_failed(error))?;
+            .inspect_err(|error| self.journal.report_storage_failure(error))?;
         self.checks.extend(check.map(|check| (attempt, check)));
         Ok(())
     }
 
-    /// Writes everything that has arrived to the spool, and starts to commit it.
-    pub(crate) fn settle(&mut self) {
-        self.spool.settle();
-        if std::mem::replace(&mut self.flushed, self.logged) != self.logged {
+    /// Writes all received data to the spool, and starts committing it to the journal.
+    pub(crate) fn flush(&mut self) {
+        self.spool.flush();
+        if std::mem::replace(&mut self.flushed_position, self.appended_position) != self.appended_position {
             self.journal.flush();
         }
     }
 
-    /// Returns the log position that must be committed before the agent may drop what it has sent so far.
-    pub(crate) fn log_position(&self) -> u64 {
-        self.logged
+    /// Returns the journal position that must be committed before the agent may discard the data that it has sent so
+    /// far.
+    pub(crate) fn journal_position(&self) -> u64 {
+        self.appended_position
     }
 
-    /// Converts a spool error for the sender, and remembers it if the cause is local.
-    fn convert_error(&mut self, attempt: AttemptId, error: SpoolError) -> StoreError {
+    /// Converts a spool error for the session. A local I/O error is also saved for
+    /// [`ResultWriter::take_storage_error`].
+    fn convert_error(&mut self, attempt: AttemptId, error: SpoolError) -> ResultStoreError {
         match error {
-            SpoolError::TooManyResults | SpoolError::TooLarge(_) => StoreError::Sender(error.into()),
+            SpoolError::TooManyResults | SpoolError::TooLarge(_) => ResultStoreError::Protocol(error.into()),
             SpoolError::Local { path, source } => {
-                self.journal.storage_failed(&self.storage_error.insert((attempt, named(&path, &source))).1);
-                StoreError::Local(source)
+                self.journal
+                    .report_storage_failure(&self.storage_error.insert((attempt, error_with_path(&path, &source))).1);
+                ResultStoreError::Local(source)
             }
         }
     }
 
-    /// Returns the storage error since the last call, if there was one.
+    /// Returns the storage error that occurred since the last call, if any.
     pub(crate) fn take_storage_error(&mut self) -> Option<(AttemptId, io::Error)> {
         self.storage_error.take()
     }
 }
 
-impl Results for ResultWriter {
-    fn append(&mut self, attempt: AttemptId, data: &[u8]) -> Result<(), StoreError> {
+impl ResultStore for ResultWriter {
+    fn append(&mut self, attempt: AttemptId, data: &[u8]) -> Result<(), ResultStoreError> {
         if let Some(check) = self.checks.get_mut(&attempt) {
             check.push(data);
         }
-        let offset = self.spool.received(attempt);
+        let offset = self.spool.received_bytes(attempt);
         self.spool.append(attempt, data).map_err(|error| self.convert_error(attempt, error))?;
-        self.logged = self.journal.append_output(attempt, offset, data);
+        self.appended_position = self.journal.append_output(attempt, offset, data);
         Ok(())
     }
 
-    /// Finishes an attempt's result. The attempt fails if the result is incomplete or does not match the declaration.
-    fn finish(&mut self, attempt: AttemptId, outcome: Outcome, summary: ResultSummary) -> Outcome {
+    /// Finishes an attempt's result. The attempt fails if the result is corrupt or does not match the declared outputs.
+    fn finish(&mut self, attempt: AttemptId, outcome: AttemptOutcome, summary: ResultSummary) -> AttemptOutcome {
         let check = self.checks.remove(&attempt).map(OutputCheck::finish);
-        let is_whole = match self.spool.finish(attempt, summary).map_err(|error| self.convert_error(attempt, error)) {
-            Ok(is_whole) => is_whole,
-            Err(error) => return Outcome::failed(error.to_string()),
+        let is_intact = match self.spool.finish(attempt, summary).map_err(|error| self.convert_error(attempt, error)) {
+            Ok(is_intact) => is_intact,
+            Err(error) => return AttemptOutcome::failed(error.to_string()),
         };
         match (outcome, check) {
-            _ if !is_whole => Outcome::failed("the downloaded result is corrupt"),
-            // The failure keeps the result, so that the task's output is still shown.
-            (Outcome::Completed(_), Some(Err(error @ Refused::LimitExceeded))) => {
-                Outcome::Failed { reason: error.to_string(), fault: Fault::Task, result: Some(summary) }
+            _ if !is_intact => AttemptOutcome::failed("the downloaded result is corrupt"),
+            // Attach the result to the failure, so that the task's output is still printed.
+            (AttemptOutcome::Completed(_), Some(Err(error @ OutputCheckError::LimitExceeded))) => {
+                AttemptOutcome::Failed { reason: error.to_string(), cause: FailureCause::Task, result: Some(summary) }
             }
-            (Outcome::Completed(_), Some(Err(error))) => Outcome::failed_by_host(error.to_string()),
+            (AttemptOutcome::Completed(_), Some(Err(error))) => AttemptOutcome::host_unsuitable(error.to_string()),
             (outcome, _) => outcome,
         }
     }

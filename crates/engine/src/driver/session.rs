@@ -1,5 +1,6 @@
-//! Serves one session with an agent, from its hello until it is stopped, released or lost. A session outlives its
-//! connections: when one breaks, the same agent is contacted again.
+//! Runs one session with an agent, from the handshake until the session is shut down, released or lost.
+//!
+//! A session can span several connections: when a connection is lost, the supervisor reconnects to the same agent.
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
@@ -10,312 +11,349 @@ use std::time::Duration;
 use titan_collections::SortedMap;
 use titan_config::cluster::Host;
 use titan_config::cluster::labels::labels;
-use titan_launch::gate::jittered;
-use titan_launch::prompt::Deadline;
-use titan_launch::{AllocationTerms, Allocator, LaunchError, LaunchErrorKind, Link};
-use titan_manager::journal::Traffic;
-use titan_manager::session_state::SessionState;
-use titan_manager::{Allocation, Capacity, WorkerId};
+use titan_launch::login_limiter::with_jitter;
+use titan_launch::prompt::LaunchDeadline;
+use titan_launch::{AgentLink, AllocationTerms, Allocator, LaunchError, LaunchErrorKind};
+use titan_manager::journal::HostTraffic;
+use titan_manager::worker_session::WorkerSession;
+use titan_manager::{Allocation, WorkerCapacity, WorkerId};
 use titan_proto::handshake::Hello;
 use titan_proto::id::SessionId;
-use titan_proto::message::{Held, MAX_HELD};
+use titan_proto::message::{HeldAttempt, MAX_HELD_ATTEMPTS};
 use titan_proto::session::Session;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::backoff::History;
-use super::connection::{Connection, End};
-use super::handshake::{Agent, CLOSE_TIMEOUT, new_session_id, remarks, send_goodbye, stderr_suffix};
-use super::host::HostTask;
-use super::messages::{HostEvent, Joined};
+use super::backoff::RelaunchBackoff;
+use super::connection::{AgentConnection, DisconnectReason};
+use super::handshake::{
+    CLOSE_TIMEOUT, LaunchedAgent, environment_warnings, new_session_id, send_goodbye, stderr_suffix,
+};
+use super::messages::{HostEvent, JoinInfo};
 use super::notification::Notification;
-use super::offers::Offers;
+use super::offered_files::OfferedFiles;
 use super::result_writer::{ResultWriter, max_results_in_flight};
+use super::supervisor::HostSupervisor;
 
-/// Lower limit of the idle timeout of a connection.
+/// Lower bound on a connection's idle timeout.
 const MIN_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Initial and maximum delay between two attempts to reconnect to an agent.
-pub(super) const INITIAL_DELAY: Duration = Duration::from_millis(200);
-const MAX_DELAY: Duration = Duration::from_secs(5);
+/// Initial delay between attempts to reconnect. It doubles up to `MAX_RECONNECT_DELAY`.
+pub(super) const INITIAL_RECONNECT_DELAY: Duration = Duration::from_millis(200);
+const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(5);
 
 /// How a session ended.
-pub(super) enum SessionEnd {
-    Stopped,
+pub(super) enum SessionOutcome {
+    Shutdown,
     /// The host is no longer needed, and its allocation was released.
     Released,
-    /// The session is lost. A new agent is launched, unless one is already connected.
-    Lost(LaunchError, Option<Box<Agent>>),
-    /// The connection was lost before the agent reported the attempts it holds from an earlier epoch. It can still
-    /// report them if it is found in this session.
-    Unreported(LaunchError, SessionId),
+    /// The session was lost. Contains the replacement agent if one is already connected; otherwise a new agent is
+    /// launched.
+    Lost(LaunchError, Option<Box<LaunchedAgent>>),
+    /// The connection was lost before the agent reported its attempts from an earlier epoch. If the next launch finds
+    /// the agent in this session, it can still report them.
+    LostBeforeJoin(LaunchError, SessionId),
 }
 
-impl HostTask {
-    /// Serves an agent until its session ends.
-    pub(super) async fn serve(&self, agent: Agent, history: &mut History) -> SessionEnd {
-        let common = &self.common;
-        let Agent { mut link, hello, decoder, took } = agent;
-        let worker = WorkerId(common.next_worker.fetch_add(1, Ordering::Relaxed));
-        let id = new_session_id();
+impl HostSupervisor {
+    /// Completes the handshake with an agent, and runs the session until it ends.
+    pub(super) async fn serve_agent(&self, agent: LaunchedAgent, backoff: &mut RelaunchBackoff) -> SessionOutcome {
+        let context = &self.context;
+        let LaunchedAgent { mut link, hello, decoder, connect_time } = agent;
+        let worker = WorkerId(context.next_worker_id.fetch_add(1, Ordering::Relaxed));
+        let session_id = new_session_id();
         let capacity = self.capacity(&hello);
         let slots = capacity.slots;
-        let (commands, to_connection) = mpsc::unbounded_channel();
-        let mut session = Session::new(common.clock.now(), common.heartbeat);
-        session.send(self.configuration(&capacity));
-        let adopts = hello.session.is_some();
-        if let Err(error) = link.writer.write_all(&self.hello(&hello, id, 0, adopts).encode()).await {
-            return SessionEnd::Unreported(LaunchError::ended(&error.to_string(), ""), id);
+        let (commands, command_rx) = mpsc::unbounded_channel();
+        let mut session = Session::new(context.clock.now(), context.heartbeat_interval);
+        session.send(self.encode_config(&capacity));
+        let adopts_attempts = hello.session.is_some();
+        if let Err(error) =
+            link.writer.write_all(&self.reply_hello(&hello, session_id, 0, adopts_attempts).encode()).await
+        {
+            return SessionOutcome::LostBeforeJoin(LaunchError::shell_exited(&error.to_string(), ""), session_id);
         }
-        let mut connection = Connection {
+        let mut connection = AgentConnection {
             worker,
-            state: SessionState::new(session),
+            worker_session: WorkerSession::new(session),
             decoder,
             results: ResultWriter::new(
-                common.spool.writer(common.max_result_bytes, max_results_in_flight(slots)),
-                common.journal.clone(),
-                common.checkpoints.clone(),
+                context.spool.writer(context.max_result_bytes, max_results_in_flight(slots)),
+                context.journal.clone(),
+                context.checkpoints.clone(),
             ),
-            setup: self.host.setup.clone(),
-            offers: Offers::default(),
-            system: Arc::clone(&self.common.system),
-            clock: common.clock,
-            events: common.events.clone(),
-            commands: to_connection,
-            have: SortedMap::new(),
-            waiting: VecDeque::new(),
-            traffic: Traffic::default(),
+            host_setup: self.host.setup.clone(),
+            offered_files: OfferedFiles::default(),
+            system: Arc::clone(&self.context.system),
+            clock: context.clock,
+            events: context.events.clone(),
+            commands: command_rx,
+            stored_bytes: SortedMap::new(),
+            pending_commands: VecDeque::new(),
+            traffic: HostTraffic::default(),
             idle_timeout: match self.allocator() {
-                // There is no reconnecting to such a job, and it may only be suspended.
+                // Never time out: reconnecting to this kind of allocation is impossible, and a silent one may merely be
+                // suspended.
                 Some(allocator) if !allocator.is_durable() => Duration::MAX,
-                _ => (common.heartbeat * 2).max(MIN_IDLE_TIMEOUT),
+                _ => (context.heartbeat_interval * 2).max(MIN_IDLE_TIMEOUT),
             },
-            throttle: common.throttle.clone(),
-            gate: common.gate.clone(),
-            stop: common.stop.clone(),
+            throttle: context.throttle.clone(),
+            gate: context.gate.clone(),
+            stop: context.stop.clone(),
         };
-        let held = match adopts {
-            true => self.read_held(&mut connection, &mut link, id).await,
+        let held_attempts = match adopts_attempts {
+            true => self.read_held_attempts(&mut connection, &mut link, session_id).await,
             false => Ok(Vec::new()),
         };
-        let held = match held {
-            Ok(held) => held,
-            Err(session_end) => {
-                history.on_session_ended(Duration::ZERO);
-                return session_end;
+        let held_attempts = match held_attempts {
+            Ok(held_attempts) => held_attempts,
+            Err(outcome) => {
+                backoff.on_session_ended(Duration::ZERO);
+                return outcome;
             }
         };
-        let remarks = remarks(&hello.surroundings, self.lease(), self.launcher.is_local());
+        let warnings = environment_warnings(&hello.environment, self.lease(), self.launcher.is_local());
         let Hello { build, target, cores, .. } = hello;
-        let joined = Joined { build, target, cores, slots: capacity.slots, took, stats: link.stats, remarks };
+        let info =
+            JoinInfo { build, target, cores, slots: capacity.slots, connect_time, launch_stats: link.stats, warnings };
         let releases_at_start = self.release_count();
         let is_local = self.launcher.is_local();
-        let is_alone = self.is_alone(hello.is_alone) && held.len() < MAX_HELD;
-        self.emit(HostEvent::Joined { host: self.id, worker, capacity, commands, joined, is_local, is_alone, held })
-            .await;
+        let is_host_clean = self.is_host_clean(hello.is_sole_agent) && held_attempts.len() < MAX_HELD_ATTEMPTS;
+        self.emit(HostEvent::WorkerJoined {
+            host: self.id,
+            worker,
+            capacity,
+            commands,
+            info,
+            is_local,
+            is_host_clean,
+            held_attempts,
+        })
+        .await;
         let started_at = Instant::now();
         let is_released = || self.release_count() != releases_at_start;
-        let session_end = self.run_session(link, connection, id, is_released).await;
-        history.on_session_ended(started_at.elapsed());
-        session_end
+        let outcome = self.run_session(link, connection, session_id, is_released).await;
+        backoff.on_session_ended(started_at.elapsed());
+        outcome
     }
 
-    /// Returns the attempts that the agent holds from an earlier epoch.
-    async fn read_held(
+    /// Reads the list of attempts that the agent holds from an earlier epoch.
+    async fn read_held_attempts(
         &self,
-        connection: &mut Connection,
-        link: &mut Link,
-        id: SessionId,
-    ) -> Result<Vec<Held>, SessionEnd> {
-        let common = &self.common;
-        let reading = connection.read_held(&common.spool, &mut *link.reader);
-        match timeout(common.start_timeout, reading).await {
-            Ok(Ok(held)) => Ok(held),
-            Ok(Err(end @ End::Lost(_))) => Err(SessionEnd::Unreported(LaunchError::lost(&end.reason()), id)),
-            Ok(Err(end)) => {
-                // The agent now belongs to this process, and would otherwise wait for it until its lease expires.
-                send_goodbye(link).await;
-                Err(SessionEnd::Lost(LaunchError::lost(&end.reason()), None))
+        connection: &mut AgentConnection,
+        link: &mut AgentLink,
+        session_id: SessionId,
+    ) -> Result<Vec<HeldAttempt>, SessionOutcome> {
+        let context = &self.context;
+        let read = connection.read_held_attempts(&context.spool, &mut *link.reader);
+        match timeout(context.start_timeout, read).await {
+            Ok(Ok(held_attempts)) => Ok(held_attempts),
+            Ok(Err(disconnect @ DisconnectReason::Lost(_))) => {
+                Err(SessionOutcome::LostBeforeJoin(LaunchError::unreachable(&disconnect.message()), session_id))
             }
-            Err(_) => Err(SessionEnd::Unreported(LaunchError::too_slow(common.start_timeout), id)),
+            Ok(Err(disconnect)) => {
+                // This process has taken over the agent. Without a goodbye, the agent would wait for a reconnect until
+                // its lease expires.
+                send_goodbye(link).await;
+                Err(SessionOutcome::Lost(LaunchError::unreachable(&disconnect.message()), None))
+            }
+            Err(_) => Err(SessionOutcome::LostBeforeJoin(LaunchError::timed_out(context.start_timeout), session_id)),
         }
     }
 
     /// Exchanges messages until the session ends, reconnecting as needed.
     async fn run_session(
         &self,
-        mut link: Link,
-        mut connection: Connection,
-        id: SessionId,
+        mut link: AgentLink,
+        mut connection: AgentConnection,
+        session_id: SessionId,
         is_released: impl Fn() -> bool,
-    ) -> SessionEnd {
+    ) -> SessionOutcome {
         let worker = connection.worker;
         loop {
-            let end = connection.run(&mut *link.reader, &mut *link.writer).await;
-            let allocation = self.terms().map(|terms| terms.allocation());
-            let is_expired = |allocation: &Allocation| allocation.left.is_some_and(|left| left <= Allocation::NEAR_END);
-            let reason = match (&end, allocation.filter(is_expired)) {
-                (End::Lost(_), Some(allocation)) => {
-                    format!("the allocation reached its time limit ({})", allocation.asked)
-                }
-                (End::Lost(_), None) => format!("{}{}", end.reason(), stderr_suffix(&mut link).await),
-                _ => end.reason(),
+            let disconnect = connection.run(&mut *link.reader, &mut *link.writer).await;
+            let allocation = self.allocation_terms().map(|terms| terms.to_allocation());
+            let is_expired = |allocation: &Allocation| {
+                allocation.remaining_time.is_some_and(|remaining| remaining <= Allocation::EXPIRY_MARGIN)
             };
-            match end {
-                End::Stopped => {
+            let reason = match (&disconnect, allocation.filter(is_expired)) {
+                (DisconnectReason::Lost(_), Some(allocation)) => {
+                    format!("the allocation reached its time limit ({})", allocation.time_limit_label)
+                }
+                (DisconnectReason::Lost(_), None) => {
+                    format!("{}{}", disconnect.message(), stderr_suffix(&mut link).await)
+                }
+                _ => disconnect.message(),
+            };
+            match disconnect {
+                DisconnectReason::Shutdown => {
                     drop(link.writer);
                     let _ = timeout(CLOSE_TIMEOUT, link.guard.closed()).await;
-                    return SessionEnd::Stopped;
+                    return SessionOutcome::Shutdown;
                 }
-                End::GivenUp if is_released() => {
+                DisconnectReason::ClosedByManager if is_released() => {
                     send_goodbye(&mut link).await;
-                    return SessionEnd::Released;
+                    return SessionOutcome::Released;
                 }
-                End::GivenUp | End::Broken(_) => return self.lost(worker, &reason, false).await,
-                End::Lost(_) if self.lease().is_zero() => {
+                DisconnectReason::ClosedByManager | DisconnectReason::SessionFailed(_) => {
+                    return self.session_lost(worker, &reason, false).await;
+                }
+                DisconnectReason::Lost(_) if self.lease().is_zero() => {
                     let is_dead = match self.allocator() {
-                        Some(allocator) => allocator.kill(&self.common.launching).await,
+                        Some(allocator) => allocator.kill(&self.context.launch_context).await,
                         None => false,
                     };
-                    return self.lost(worker, &reason, is_dead).await;
+                    return self.session_lost(worker, &reason, is_dead).await;
                 }
-                End::Lost(_) => {}
+                DisconnectReason::Lost(_) => {}
             }
             drop(link);
-            match self.reconnect(&mut connection, id, &reason).await {
+            match self.reconnect(&mut connection, session_id, &reason).await {
                 Ok(agent) => {
                     link = agent.link;
                     connection.decoder = agent.decoder;
-                    // The hello is a sign of life. The next heartbeat may come after the manager has given up.
-                    self.emit(HostEvent::Heard { worker, traffic: Traffic::default() }).await;
-                    self.emit(HostEvent::Notification(Notification::Back { host: self.id })).await;
+                    // Count the hello as a heartbeat, because the next real one may arrive after the manager has given
+                    // up on the worker.
+                    self.emit(HostEvent::Heartbeat { worker, traffic: HostTraffic::default() }).await;
+                    self.emit(HostEvent::Notification(Notification::Reconnected { host: self.id })).await;
                 }
-                Err(session_end) => return session_end,
+                Err(outcome) => return outcome,
             }
         }
     }
 
-    /// Reconnects to the same agent. There is no overall timeout: the manager decides when to give up.
-    async fn reconnect(&self, connection: &mut Connection, id: SessionId, reason: &str) -> Result<Agent, SessionEnd> {
+    /// Reconnects to the same agent. There is no overall timeout, because the manager decides when to give up.
+    async fn reconnect(
+        &self,
+        connection: &mut AgentConnection,
+        session_id: SessionId,
+        reason: &str,
+    ) -> Result<LaunchedAgent, SessionOutcome> {
         let worker = connection.worker;
-        let mut wait = Duration::ZERO;
-        let mut is_reported = false;
-        // A launch that started before a network change may wait for a reply that cannot arrive, so it is restarted.
-        // One that started after the change (`is_fresh`) is left alone.
-        let mut network = self.common.network.clone();
-        let mut is_fresh = false;
+        let mut delay = Duration::ZERO;
+        let mut has_reported_disconnect = false;
+        // A launch that started before a network change may wait for a reply that can no longer arrive, so it is
+        // restarted. The restarted launch is not interrupted again.
+        let mut network = self.context.network.clone();
+        let mut started_after_network_change = false;
         loop {
-            network.forget();
-            let launched = async {
-                sleep(jittered(wait)).await;
+            network.ignore_pending_changes();
+            let launch = async {
+                sleep(with_jitter(delay)).await;
                 self.wait_while_paused().await;
                 if let Some(allocator) = self.allocator()
-                    && let Some(reason) = allocator.end_reason(&self.common.launching).await
+                    && let Some(reason) = allocator.end_reason(&self.context.launch_context).await
                 {
                     return ControlFlow::Break(reason);
                 }
-                ControlFlow::Continue(self.launch(Deadline::after(self.common.start_timeout)).await)
+                ControlFlow::Continue(self.launch(LaunchDeadline::after(self.context.start_timeout)).await)
             };
-            let launched = tokio::select! {
-                launched = launched => match launched {
-                    ControlFlow::Continue(launched) => launched,
-                    ControlFlow::Break(reason) => return Err(self.lost(worker, &reason, true).await),
+            let launch_result = tokio::select! {
+                launch_result = launch => match launch_result {
+                    ControlFlow::Continue(launch_result) => launch_result,
+                    ControlFlow::Break(reason) => return Err(self.session_lost(worker, &reason, true).await),
                 },
-                () = connection.given_up() => {
-                    return Err(self.lost(worker, "heartbeat timed out", false).await);
+                () = connection.wait_for_close() => {
+                    return Err(self.session_lost(worker, "heartbeat timed out", false).await);
                 }
-                () = network.changed(), if !is_fresh => {
-                    (wait, is_fresh) = (INITIAL_DELAY, true);
+                () = network.changed(), if !started_after_network_change => {
+                    (delay, started_after_network_change) = (INITIAL_RECONNECT_DELAY, true);
                     continue;
                 }
             };
-            is_fresh = false;
-            match launched {
-                Ok(mut agent) if agent.hello.session == Some(id) && agent.hello.epoch == self.common.epoch => {
-                    // The hello acknowledges output too.
-                    connection.gate.opened(connection.results.log_position()).await;
-                    let hello = self.hello(&agent.hello, id, connection.state.session.last_seen(), false);
-                    let is_written = agent.link.writer.write_all(&hello.encode()).await.is_ok();
-                    let now = self.common.clock.now();
-                    match connection.state.session.resume(now, agent.hello.last_seen) {
-                        Ok(()) if is_written => return Ok(agent),
+            started_after_network_change = false;
+            match launch_result {
+                Ok(mut agent) if agent.hello.session == Some(session_id) && agent.hello.epoch == self.context.epoch => {
+                    // The hello also acknowledges output, so it must wait for the gate.
+                    connection.gate.wait_until_open(connection.results.journal_position()).await;
+                    let hello = self.reply_hello(
+                        &agent.hello,
+                        session_id,
+                        connection.worker_session.session.last_received(),
+                        false,
+                    );
+                    let has_sent_hello = agent.link.writer.write_all(&hello.encode()).await.is_ok();
+                    let now = self.context.clock.now();
+                    match connection.worker_session.session.resume(now, agent.hello.last_received) {
+                        Ok(()) if has_sent_hello => return Ok(agent),
                         Ok(()) => {}
-                        Err(error) => return Err(self.lost(worker, &error.to_string(), false).await),
+                        Err(error) => return Err(self.session_lost(worker, &error.to_string(), false).await),
                     }
                 }
-                // An agent without a session is new, so the previous one has exited. An agent in another session
-                // belongs to another titan process.
+                // An agent without a session is new, so the previous agent has exited. An agent in another session
+                // belongs to another Titan process.
                 Ok(agent) if agent.hello.session.is_none() => {
-                    let error = self.emit_lost(worker, reason, agent.hello.is_alone).await;
-                    return Err(SessionEnd::Lost(error, Some(Box::new(agent))));
+                    let error = self.emit_session_lost(worker, reason, agent.hello.is_sole_agent).await;
+                    return Err(SessionOutcome::Lost(error, Some(Box::new(agent))));
                 }
                 Ok(agent) => {
-                    let owner = agent.hello.epoch;
-                    let problem =
-                        format!("{reason}; another titan process has taken over the agent (epoch {})", owner.0);
-                    return Err(self.lost(worker, &problem, false).await);
+                    let owner_epoch = agent.hello.epoch;
+                    let message =
+                        format!("{reason}; another titan process has taken over the agent (epoch {})", owner_epoch.0);
+                    return Err(self.session_lost(worker, &message, false).await);
                 }
                 Err(error) if error.kind == LaunchErrorKind::Permanent => {
-                    return Err(self.lost(worker, &error.reason, false).await);
+                    return Err(self.session_lost(worker, &error.reason, false).await);
                 }
                 Err(error) => {
-                    if !std::mem::replace(&mut is_reported, true) {
-                        self.emit(HostEvent::Notification(Notification::Away {
+                    if !std::mem::replace(&mut has_reported_disconnect, true) {
+                        self.emit(HostEvent::Notification(Notification::Disconnected {
                             host: self.id,
                             reason: reason.to_owned(),
                         }))
                         .await;
-                        self.emit(HostEvent::Trouble { host: self.id, error }).await;
+                        self.emit(HostEvent::LaunchFailed { host: self.id, error }).await;
                     }
                 }
             }
-            wait = (wait * 2).clamp(INITIAL_DELAY, MAX_DELAY);
+            delay = (delay * 2).clamp(INITIAL_RECONNECT_DELAY, MAX_RECONNECT_DELAY);
         }
     }
 
-    /// Reports that the session is lost. `is_dead` means that all of the agent's processes have exited.
-    async fn lost(&self, worker: WorkerId, reason: &str, is_dead: bool) -> SessionEnd {
-        SessionEnd::Lost(self.emit_lost(worker, reason, is_dead).await, None)
+    /// Reports that the session was lost. `is_dead` means that all of the agent's processes have exited.
+    async fn session_lost(&self, worker: WorkerId, reason: &str, is_dead: bool) -> SessionOutcome {
+        SessionOutcome::Lost(self.emit_session_lost(worker, reason, is_dead).await, None)
     }
 
     /// Returns how long the agent keeps running without a connection.
     pub(super) fn lease(&self) -> Duration {
-        if self.allocator().is_none_or(Allocator::is_durable) { self.common.lease } else { Duration::ZERO }
+        if self.allocator().is_none_or(Allocator::is_durable) { self.context.lease } else { Duration::ZERO }
     }
 
-    fn terms(&self) -> Option<AllocationTerms> {
+    fn allocation_terms(&self) -> Option<AllocationTerms> {
         self.allocator()?.terms()
     }
 
-    /// An agent knows only its own machine, and the host's previous allocation may be on another.
-    fn is_alone(&self, is_alone_on_machine: bool) -> bool {
-        is_alone_on_machine && self.terms().is_none_or(|terms| terms.is_only)
+    /// Returns true if no earlier agent can still be running tasks for this host. The agent can check only its own
+    /// machine, but the host's previous allocation may be on another one.
+    fn is_host_clean(&self, is_sole_agent: bool) -> bool {
+        is_sole_agent && self.allocation_terms().is_none_or(|terms| terms.is_sole_allocation)
     }
 
-    async fn emit_lost(&self, worker: WorkerId, reason: &str, is_dead: bool) -> LaunchError {
-        self.emit(HostEvent::Lost { host: self.id, worker, reason: reason.to_owned(), is_dead }).await;
-        LaunchError::lost(reason)
+    async fn emit_session_lost(&self, worker: WorkerId, reason: &str, is_dead: bool) -> LaunchError {
+        self.emit(HostEvent::SessionLost { host: self.id, worker, reason: reason.to_owned(), is_dead }).await;
+        LaunchError::unreachable(reason)
     }
 
-    fn capacity(&self, hello: &Hello) -> Capacity {
-        let Host { name, slots, resources, labels: own, .. } = &self.host;
-        let terms = self.terms();
+    fn capacity(&self, hello: &Hello) -> WorkerCapacity {
+        let Host { name, slots, resources, labels: custom_labels, .. } = &self.host;
+        let terms = self.allocation_terms();
         // Without CPU affinity or a CPU limit, the agent sees all cores of its node.
         let cores = terms.as_ref().and_then(|terms| terms.cores).map_or(hello.cores, |cores| cores.min(hello.cores));
-        let allocated = terms.as_ref().map(|terms| terms.resources.clone()).unwrap_or_default();
-        let limits = [self.memory_bytes, terms.as_ref().and_then(|terms| terms.memory_bytes)];
-        Capacity {
+        let allocated_resources = terms.as_ref().map(|terms| terms.resources.clone()).unwrap_or_default();
+        let memory_limits = [self.memory_limit_bytes, terms.as_ref().and_then(|terms| terms.memory_bytes)];
+        WorkerCapacity {
             slots: slots.resolve(cores),
             cores,
-            memory_bytes: limits.into_iter().flatten().fold(hello.memory_bytes, u64::min),
-            resources: allocated
+            memory_bytes: memory_limits.into_iter().flatten().fold(hello.memory_bytes, u64::min),
+            resources: allocated_resources
                 .into_iter()
                 .chain(resources.clone())
-                .chain(self.common.ports.iter().map(|port| (port.clone(), 1)))
+                .chain(self.context.port_resources.iter().map(|port| (port.clone(), 1)))
                 .collect(),
             gpus: self.host.allocated_gpus(),
-            labels: labels(name, &hello.target, own),
-            loan: terms.map(|terms| terms.allocation()),
+            labels: labels(name, &hello.target, custom_labels),
+            allocation: terms.map(|terms| terms.to_allocation()),
         }
     }
 }

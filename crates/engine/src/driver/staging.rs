@@ -1,5 +1,5 @@
-//! Prepares a task between the manager's decision to start it and the message to its worker. Input files are listed and
-//! hashed off the driver's thread.
+//! Prepares an attempt after the manager has decided to start it, and before it is sent to its worker. Input files are
+//! listed and hashed on background threads.
 
 use std::future;
 use std::os::unix::ffi::OsStringExt;
@@ -10,76 +10,77 @@ use std::time::Duration;
 use sha2::{Digest, Sha256};
 use titan_collections::SortedMap;
 use titan_manager::WorkerId;
-use titan_manager::journal::{self, NoteKind, OutputNote, Remark};
+use titan_manager::journal::{self, OutputCaveat, OutputNote, OutputNoteKind};
 use titan_platform::sync::lock;
 use titan_project::files::check::OutputCheck;
-use titan_project::files::chunk::{Divisions, Purpose, TaskChunk};
-use titan_project::files::contents::{Contents, Listing};
-use titan_project::files::implied::ImpliedDirectories;
-use titan_project::files::view::View;
-use titan_project::files::{Committed, InputError, TaskFiles, listing};
-use titan_project::snapshot::Snapshot;
-use titan_proto::command::{CHECKPOINT_ARCHIVE, CommandTask, VERSION_STORE};
-use titan_proto::files::{BlobId, CACHE_REQUEST, Entry, EntryKind, FileSet};
+use titan_project::files::chunk::{ChunkOptions, SplitCache, TaskChunk};
+use titan_project::files::contents::{InputHasher, InputListing};
+use titan_project::files::implied_dirs::ImpliedDirectories;
+use titan_project::files::view::InputView;
+use titan_project::files::{CommittedVersions, InputError, TaskFiles, listing};
+use titan_project::snapshot::InputSnapshot;
+use titan_proto::command::{CHECKPOINT_ARCHIVE_PATH, CommandTask, VERSION_STORE_PATH};
+use titan_proto::files::{BlobId, CACHE_REQUEST_PATH, FileEntry, FileEntryKind, FileSetId};
 use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
-use titan_proto::message::{Part, ToAgent};
-use titan_spec::paths::{Input, Output, bytes_of};
+use titan_proto::message::{TaskPayload, ToAgent};
+use titan_spec::paths::{DeclaredInput, DeclaredOutput, path_to_bytes};
 use titan_store::checkpoints::Checkpoints;
 use titan_store::dir::BatchDir;
-use titan_store::journal::Journal;
-use titan_store::system::{System, blocking, boxed};
+use titan_store::journal::BatchJournal;
+use titan_store::system::{System, boxed, run_blocking};
 use titan_store::versions::VersionStore;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use crate::tasks::TaskError;
 
-/// Maximum number of times an attempt's inputs are read while they are being modified.
-const MAX_READS: u32 = 4;
-/// Time for which files must stay unchanged after one has moved, multiplied by the number of moves.
+/// Maximum number of passes over an attempt's inputs. A pass can fail if the files are modified concurrently.
+const MAX_READ_PASSES: u32 = 4;
+/// On a retry, only files that stay in place for this long are listed. The delay is multiplied by the number of
+/// retries.
 const SETTLE_DELAY: Duration = Duration::from_millis(50);
 /// Maximum multiplier of `SETTLE_DELAY`.
 const MAX_SETTLE_FACTOR: u32 = 10;
 
-/// Attempts whose start is being prepared.
-pub(crate) struct Staging {
-    shared: Arc<Shared>,
-    /// Attempts not yet sent to their workers.
+/// Tracks the attempts that are being staged.
+pub(crate) struct TaskStaging {
+    context: Arc<StagingContext>,
+    /// Attempts that have not been sent to their workers yet.
     pending: SortedMap<AttemptId, WorkerId>,
-    staged: mpsc::UnboundedReceiver<StagedStart>,
-    done: mpsc::UnboundedSender<StagedStart>,
-    /// For each worker, closes when its latest ordered start is staged. The next ordered start waits for that.
-    last_ordered: SortedMap<WorkerId, oneshot::Receiver<()>>,
+    staged_rx: mpsc::UnboundedReceiver<StagedAttempt>,
+    staged_tx: mpsc::UnboundedSender<StagedAttempt>,
+    /// For each worker, a channel that closes once its latest ordered attempt is staged. The next ordered attempt waits
+    /// on it.
+    last_ordered_start: SortedMap<WorkerId, oneshot::Receiver<()>>,
 }
 
-struct Shared {
+struct StagingContext {
     system: Arc<dyn System>,
     root: PathBuf,
-    /// The batch directory.
-    directory: PathBuf,
-    /// The shared inputs, or why they cannot be read.
-    snapshot: Result<Snapshot, Arc<InputError>>,
-    /// True if the snapshot refers to files in the project, which outputs may replace.
-    has_originals: bool,
+    batch_dir: PathBuf,
+    /// The snapshot of the shared inputs, or the error from opening it.
+    snapshot: Result<InputSnapshot, Arc<InputError>>,
+    /// Whether the snapshot refers directly to files in the project, which outputs may replace.
+    references_project_files: bool,
     checkpoints: Checkpoints,
-    contents: Contents,
-    divisions: Divisions,
-    committed: Committed,
-    journal: Journal,
+    hasher: InputHasher,
+    split_cache: SplitCache,
+    committed_outputs: CommittedVersions,
+    journal: BatchJournal,
     /// Limits how many threads read files at once.
-    readers: Semaphore,
-    /// Inputs shared by all tasks of a job, listed once for local agents and once for remote ones.
-    shared_inputs: Mutex<SortedMap<(JobId, bool), Arc<Listing>>>,
+    read_permits: Semaphore,
+    /// Cached listings of the inputs that all tasks of a job share, keyed by the job and by whether the agent is local.
+    shared_inputs: Mutex<SortedMap<(JobId, bool), Arc<InputListing>>>,
 }
 
-/// A start that has to be prepared.
-pub(crate) struct Start {
+/// An attempt to stage.
+pub(crate) struct StagingRequest {
     pub worker: WorkerId,
     pub is_local: bool,
     /// Whether the worker has a single slot, so that its tasks must start in order.
     pub is_serial: bool,
     pub attempt: AttemptId,
     pub task: TaskId,
-    pub tried: u32,
+    pub attempt_count: u32,
     pub command: Box<CommandTask>,
     pub files: Result<TaskFiles, TaskError>,
     pub has_shared_inputs: bool,
@@ -87,257 +88,313 @@ pub(crate) struct Start {
     pub identity: Option<BlobId>,
 }
 
-/// A prepared start, or the reason why staging failed.
-pub(crate) struct StagedStart {
+/// The result of staging an attempt.
+pub(crate) struct StagedAttempt {
     pub worker: WorkerId,
     pub attempt: AttemptId,
     pub task: TaskId,
-    /// Hash that identifies the task, including the contents of its inputs, followed by its aliases in earlier batches.
+    /// The hash that identifies the task, including the contents of its inputs. It is followed by the equivalent hashes
+    /// from earlier batches.
     pub identities: Vec<BlobId>,
-    pub start: Result<Box<FullStart>, TaskError>,
+    pub prepared: Result<Box<PreparedStart>, TaskError>,
 }
 
-/// A start message, with the files and the check that go with it.
+/// A start message, together with the attempt's input files and output validator.
 #[derive(Debug)]
-pub(crate) struct FullStart {
+pub(crate) struct PreparedStart {
     pub message: ToAgent,
-    pub sets: Vec<(FileSet, Arc<Listing>)>,
-    /// Checks what the worker sends for the attempt.
+    pub file_sets: Vec<(FileSetId, Arc<InputListing>)>,
+    /// Validates the output files that the worker returns.
     pub check: Option<OutputCheck>,
 }
 
-impl Staging {
-    /// Creates the staging for a batch whose paths are relative to `root`, and whose sinks record their output files in
-    /// `committed`. With `identifies`, contents are hashed even for agents that read them in place.
+impl TaskStaging {
+    /// Creates the staging state for a batch whose paths are relative to `root`.
+    ///
+    /// The sinks record their output files in `committed_outputs`. If `always_hashes` is set, inputs are hashed even
+    /// for agents that read them in place.
     pub(crate) fn new(
         root: PathBuf,
         directory: &BatchDir,
-        snapshot: Result<Snapshot, Arc<InputError>>,
-        committed: Committed,
-        identifies: bool,
+        snapshot: Result<InputSnapshot, Arc<InputError>>,
+        committed_outputs: CommittedVersions,
+        always_hashes: bool,
     ) -> Self {
-        let (done, staged) = mpsc::unbounded_channel();
-        let shared = Shared {
+        let (staged_tx, staged_rx) = mpsc::unbounded_channel();
+        let context = StagingContext {
             root,
-            contents: Contents::new(VersionStore::of_batch(directory.path()), identifies),
-            divisions: Divisions::default(),
-            directory: directory.path().to_owned(),
+            hasher: InputHasher::new(VersionStore::new(directory.path()), always_hashes),
+            split_cache: SplitCache::default(),
+            batch_dir: directory.path().to_owned(),
             system: Arc::clone(directory.system()),
-            has_originals: snapshot.as_ref().is_ok_and(|snapshot| snapshot.originals().next().is_some()),
+            references_project_files: snapshot
+                .as_ref()
+                .is_ok_and(|snapshot| snapshot.original_files().next().is_some()),
             snapshot,
             checkpoints: Checkpoints::new(directory.path()),
-            committed,
+            committed_outputs,
             journal: directory.journal().clone(),
-            readers: Semaphore::new(titan_platform::machine::cores().max(1) as usize),
+            read_permits: Semaphore::new(titan_platform::machine::cores().max(1) as usize),
             shared_inputs: Mutex::default(),
         };
-        Self { shared: Arc::new(shared), pending: SortedMap::new(), staged, done, last_ordered: SortedMap::new() }
+        Self {
+            context: Arc::new(context),
+            pending: SortedMap::new(),
+            staged_rx,
+            staged_tx,
+            last_ordered_start: SortedMap::new(),
+        }
     }
 
-    /// Starts staging. Returns the result immediately if no files have to be read and no earlier start must come first.
-    pub(crate) fn begin(&mut self, start: Start) -> Option<StagedStart> {
-        let Start { worker, is_local, is_serial, attempt, task, tried, has_shared_inputs, mut command, .. } = start;
-        let identity = start
-            .identity
-            .map(|it| self.shared.snapshot.as_ref().map_or(it, |snapshot| snapshot.with_environment(task.job, it)));
-        let staged = move |identities, start| StagedStart { worker, attempt, task, identities, start };
-        let files = match start.files.and_then(|files| self.check_collisions(files)) {
+    /// Starts staging an attempt. Returns the result immediately if there are no files to read and no earlier attempt
+    /// to wait for. Otherwise [`TaskStaging::next`] returns it later.
+    pub(crate) fn stage(&mut self, request: StagingRequest) -> Option<StagedAttempt> {
+        let StagingRequest {
+            worker,
+            is_local,
+            is_serial,
+            attempt,
+            task,
+            attempt_count,
+            has_shared_inputs,
+            mut command,
+            ..
+        } = request;
+        let identity = request.identity.map(|identity| {
+            self.context.snapshot.as_ref().map_or(identity, |snapshot| snapshot.with_environment(task.job, identity))
+        });
+        let to_staged = move |identities, prepared| StagedAttempt { worker, attempt, task, identities, prepared };
+        let files = match request.files.and_then(|files| self.check_collisions(files)) {
             Ok(files) => files,
-            Err(problem) => return Some(staged(Vec::from_iter(identity), Err(problem))),
+            Err(error) => return Some(to_staged(Vec::from_iter(identity), Err(error))),
         };
         command.outputs = files.outputs.iter().map(|output| output.pattern.clone()).collect();
         let check = OutputCheck::new(&files);
-        let checkpoint = command.checkpoint.as_ref().and_then(|_| self.shared.checkpoints.find(task));
-        let full = move |command, sets| {
-            let message = ToAgent::Start { attempt, task, tried, part: Part::Command(command) };
-            Box::new(FullStart { message, sets, check })
+        let checkpoint = command.checkpoint.as_ref().and_then(|_| self.context.checkpoints.find(task));
+        let to_prepared = move |command, file_sets| {
+            let message = ToAgent::Start { attempt, task, attempt_count, payload: TaskPayload::Command(command) };
+            Box::new(PreparedStart { message, file_sets, check })
         };
-        let has_own_inputs = !files.inputs.is_empty() || !files.of_jobs.is_empty() || files.chunk.is_some();
-        let reads_files = has_own_inputs || has_shared_inputs || checkpoint.is_some();
-        if !reads_files && ImpliedDirectories::above_outputs(&files.outputs).is_empty() {
-            let staged = staged(Vec::from_iter(identity), Ok(full(command, Vec::new())));
-            let must_wait = is_serial && self.pending.values().any(|of| *of == worker);
+        let has_task_inputs = !files.inputs.is_empty() || !files.input_jobs.is_empty() || files.chunk.is_some();
+        let reads_files = has_task_inputs || has_shared_inputs || checkpoint.is_some();
+        if !reads_files && ImpliedDirectories::for_outputs(&files.outputs).is_empty() {
+            let staged = to_staged(Vec::from_iter(identity), Ok(to_prepared(command, Vec::new())));
+            let must_wait = is_serial && self.pending.values().any(|owner| *owner == worker);
             if !must_wait {
                 return Some(staged);
             }
             self.spawn(attempt, worker, true, future::ready(staged));
             return None;
         }
-        let shared = Arc::clone(&self.shared);
+        let context = Arc::clone(&self.context);
         self.spawn(attempt, worker, is_serial || !reads_files || files.chunk.is_some(), async move {
-            let view = View::of(task, &files, &shared.committed.lock());
-            let cache_request = view.passes_on_caches.then(|| Entry::directory(CACHE_REQUEST.to_vec()));
+            let view = InputView::for_task(task, &files, &context.committed_outputs.lock());
+            let cache_request = view.forwards_caches.then(|| FileEntry::directory(CACHE_REQUEST_PATH.to_vec()));
             let prepare = async {
-                let of_job = has_shared_inputs.then(|| shared.shared_inputs(task.job, is_local)).transpose()?;
-                let is_first_attempt = tried == 1 && attempt.epoch == Epoch(1);
-                let purpose = Purpose { is_local, identifies: shared.contents.identifies(), is_first_attempt };
-                let mut own = shared.own_inputs(task, tried, view, files.chunk, purpose).await?;
-                let of_job_listing = of_job.as_ref().map(|(_, listing)| &**listing);
-                let identities = identity.map(|it| identities(it, of_job_listing, &own)).unwrap_or_default();
-                own.add_implied_directories(of_job_listing);
-                shared.add_attachments(task, &mut own, is_local, checkpoint).await?;
-                own.entries.extend(cache_request);
-                let own = (!own.entries.is_empty()).then(|| (FileSet::Attempt(attempt), Arc::new(own)));
-                let sets: Vec<_> = of_job.into_iter().chain(own).collect();
-                command.inputs = sets.iter().map(|(set, _)| *set).collect();
-                Ok(staged(identities, Ok(full(command, sets))))
+                let job_inputs =
+                    has_shared_inputs.then(|| context.list_shared_inputs(task.job, is_local)).transpose()?;
+                let is_first_attempt = attempt_count == 1 && attempt.epoch == Epoch(1);
+                let chunk_options =
+                    ChunkOptions { is_local, needs_identity: context.hasher.needs_identity(), is_first_attempt };
+                let mut task_listing =
+                    context.list_task_inputs(task, attempt_count, view, files.chunk, chunk_options).await?;
+                let job_listing = job_inputs.as_ref().map(|(_, listing)| &**listing);
+                let identities = identity
+                    .map(|identity| combine_identities(identity, job_listing, &task_listing))
+                    .unwrap_or_default();
+                task_listing.add_implied_directories(job_listing);
+                context.add_auxiliary_entries(task, &mut task_listing, is_local, checkpoint).await?;
+                task_listing.entries.extend(cache_request);
+                let task_listing =
+                    (!task_listing.entries.is_empty()).then(|| (FileSetId::Attempt(attempt), Arc::new(task_listing)));
+                let file_sets: Vec<_> = job_inputs.into_iter().chain(task_listing).collect();
+                command.inputs = file_sets.iter().map(|(set, _)| *set).collect();
+                Ok(to_staged(identities, Ok(to_prepared(command, file_sets))))
             };
-            prepare.await.unwrap_or_else(|problem| staged(Vec::new(), Err(problem)))
+            prepare.await.unwrap_or_else(|error| to_staged(Vec::new(), Err(error)))
         });
         None
     }
 
-    /// Prepares a start in the background. A worker's ordered starts are prepared concurrently, but become ready in
+    /// Stages an attempt in the background. A worker's ordered attempts are staged concurrently, but are returned in
     /// the order of these calls.
     fn spawn(
         &mut self,
         attempt: AttemptId,
         worker: WorkerId,
         is_ordered: bool,
-        prepare: impl Future<Output = StagedStart> + Send + 'static,
+        prepare: impl Future<Output = StagedAttempt> + Send + 'static,
     ) {
         self.pending.insert(attempt, worker);
-        let (in_progress, closed) = is_ordered.then(oneshot::channel).unzip();
-        let previous = closed.and_then(|closed| self.last_ordered.insert(worker, closed));
-        let done = self.done.clone();
+        let (done_tx, done_rx) = is_ordered.then(oneshot::channel).unzip();
+        let previous = done_rx.and_then(|done_rx| self.last_ordered_start.insert(worker, done_rx));
+        let staged_tx = self.staged_tx.clone();
         tokio::spawn(boxed(async move {
             let staged = prepare.await;
             if let Some(previous) = previous {
                 let _ = previous.await;
             }
-            // Sending fails only when the batch is over.
-            let _ = done.send(staged);
-            drop(in_progress);
+            // Sending fails only after the driver has exited.
+            let _ = staged_tx.send(staged);
+            drop(done_tx);
         }));
     }
 
-    /// Refuses a task whose output is a file that two other tasks have already collided on.
+    /// Rejects a task that declares an output path on which two other tasks have already collided.
     fn check_collisions(&self, files: TaskFiles) -> Result<TaskFiles, TaskError> {
-        let mut named = files.outputs.iter().filter(|output| !output.pattern.is_glob).map(Output::named);
-        match named.find(|path| self.shared.committed.lock().is_contested(path)) {
+        let mut literal_paths =
+            files.outputs.iter().filter(|output| !output.pattern.is_glob).map(DeclaredOutput::declared_path);
+        match literal_paths.find(|path| self.context.committed_outputs.lock().is_contested(path)) {
             Some(path) => Err(TaskError::ContestedOutput(path)),
             None => Ok(files),
         }
     }
 
     pub(crate) fn checkpoints(&self) -> &Checkpoints {
-        &self.shared.checkpoints
+        &self.context.checkpoints
     }
 
-    /// Waits for the next start that is ready.
-    pub(crate) async fn next(&mut self) -> StagedStart {
-        self.staged.recv().await.expect("`done` keeps a sender")
+    /// Waits for the next attempt whose staging has finished.
+    pub(crate) async fn next(&mut self) -> StagedAttempt {
+        self.staged_rx.recv().await.expect("`staged_tx` keeps the channel open")
     }
 
-    /// Withdraws an attempt. Returns whether it was still being prepared.
+    /// Withdraws an attempt. Returns true if it had not been sent to its worker yet.
     pub(crate) fn withdraw(&mut self, attempt: AttemptId) -> bool {
         self.pending.remove(&attempt).is_some()
     }
 
     /// Withdraws all attempts of a worker whose session has ended.
-    pub(crate) fn forget(&mut self, worker: WorkerId) {
-        self.pending.retain(|_, of| *of != worker);
-        self.last_ordered.remove(&worker);
+    pub(crate) fn withdraw_worker(&mut self, worker: WorkerId) {
+        self.pending.retain(|_, owner| *owner != worker);
+        self.last_ordered_start.remove(&worker);
     }
 }
 
-/// Combines the identity of a task with those of its inputs, once for each alias of the shared ones.
-fn identities(of_task: BlobId, shared: Option<&Listing>, own: &Listing) -> Vec<BlobId> {
-    let combine = |shared: Option<BlobId>| {
-        let parts = [shared, (!own.entries.is_empty()).then_some(own.identity), Some(of_task)].into_iter().flatten();
+/// Hashes a task's identity together with those of its inputs. Returns one hash for the shared inputs, followed by one
+/// for each of their aliases.
+fn combine_identities(
+    task_identity: BlobId,
+    job_listing: Option<&InputListing>,
+    task_listing: &InputListing,
+) -> Vec<BlobId> {
+    let combine = |job_identity: Option<BlobId>| {
+        let parts =
+            [job_identity, (!task_listing.entries.is_empty()).then_some(task_listing.identity), Some(task_identity)]
+                .into_iter()
+                .flatten();
         BlobId(parts.fold(Sha256::new(), |hash, part| hash.chain_update(part.0)).finalize().into())
     };
-    let aliases = shared.iter().flat_map(|listing| &listing.aliases).copied().map(Some);
-    [shared.map(|listing| listing.identity)].into_iter().chain(aliases).map(combine).collect()
+    let aliases = job_listing.iter().flat_map(|listing| &listing.aliases).copied().map(Some);
+    [job_listing.map(|listing| listing.identity)].into_iter().chain(aliases).map(combine).collect()
 }
 
-impl Shared {
-    async fn own_inputs(
+impl StagingContext {
+    async fn list_task_inputs(
         self: &Arc<Self>,
         task: TaskId,
-        tried: u32,
-        view: View,
+        attempt_count: u32,
+        view: InputView,
         chunk: Option<TaskChunk>,
-        purpose: Purpose,
-    ) -> Result<Listing, TaskError> {
-        let mut own = if view.is_empty() {
-            Listing::default()
+        chunk_options: ChunkOptions,
+    ) -> Result<InputListing, TaskError> {
+        let mut task_listing = if view.is_empty() {
+            InputListing::default()
         } else {
-            Arc::clone(self).read(task, view, purpose.is_local, tried).await?
+            Arc::clone(self).list_inputs(task, view, chunk_options.is_local, attempt_count).await?
         };
         if let Some(chunk) = chunk {
-            let chunk = Arc::clone(self).read_chunk(chunk, purpose).await?;
-            own.identify_with(&chunk);
-            own.append(chunk);
+            let chunk_listing = Arc::clone(self).list_chunk(chunk, chunk_options).await?;
+            task_listing.extend_identity(&chunk_listing);
+            task_listing.append(chunk_listing);
         }
-        Ok(own)
+        Ok(task_listing)
     }
 
-    /// Adds the entries that are not part of a task's identity.
-    async fn add_attachments(
+    /// Adds the entries that do not affect the task's identity: the link to the version store, and the checkpoint
+    /// archive.
+    async fn add_auxiliary_entries(
         self: &Arc<Self>,
         task: TaskId,
-        own: &mut Listing,
+        task_listing: &mut InputListing,
         is_local: bool,
         checkpoint: Option<PathBuf>,
     ) -> Result<(), TaskError> {
-        if is_local && (self.has_originals || own.entries.iter().any(|entry| entry.blob().is_some())) {
-            let kind = EntryKind::Link { target: bytes_of(self.contents.store.directory()).to_vec() };
-            own.entries.push(Entry { kind, ..Entry::directory(VERSION_STORE.to_vec()) });
+        if is_local
+            && (self.references_project_files || task_listing.entries.iter().any(|entry| entry.blob().is_some()))
+        {
+            let kind = FileEntryKind::Symlink { target: path_to_bytes(self.hasher.store.directory()).to_vec() };
+            task_listing.entries.push(FileEntry { kind, ..FileEntry::directory(VERSION_STORE_PATH.to_vec()) });
         }
         if let Some(archive) = checkpoint {
-            let text = archive.into_os_string().into_vec();
-            let place = Some(CHECKPOINT_ARCHIVE.to_vec());
-            let view = View::of_inputs(vec![Input { text, is_glob: false, anchor: 0, place }]);
-            own.append(Arc::clone(self).read(task, view, is_local, 1).await?);
+            let local_path = archive.into_os_string().into_vec();
+            let destination = Some(CHECKPOINT_ARCHIVE_PATH.to_vec());
+            let view =
+                InputView::from_inputs(vec![DeclaredInput { local_path, is_glob: false, prefix_len: 0, destination }]);
+            task_listing.append(Arc::clone(self).list_inputs(task, view, is_local, 1).await?);
         }
         Ok(())
     }
 
-    fn shared_inputs(&self, job: JobId, is_local: bool) -> Result<(FileSet, Arc<Listing>), TaskError> {
+    fn list_shared_inputs(&self, job: JobId, is_local: bool) -> Result<(FileSetId, Arc<InputListing>), TaskError> {
         let snapshot = self.snapshot.as_ref().map_err(|error| TaskError::Snapshot(Arc::clone(error)))?;
-        let job = snapshot.first_sharer(job).unwrap_or(job);
-        let list = || Arc::new(snapshot.listing(job, &self.root, &self.directory, is_local));
-        Ok((FileSet::Job(job), Arc::clone(lock(&self.shared_inputs).entry((job, is_local)).or_insert_with(list))))
+        let job = snapshot.first_job_with_same_inputs(job).unwrap_or(job);
+        let build_listing = || Arc::new(snapshot.listing(job, &self.root, &self.batch_dir, is_local));
+        Ok((
+            FileSetId::Job(job),
+            Arc::clone(lock(&self.shared_inputs).entry((job, is_local)).or_insert_with(build_listing)),
+        ))
     }
 
-    async fn read_chunk(self: Arc<Self>, chunk: TaskChunk, purpose: Purpose) -> Result<Listing, TaskError> {
-        let shared = Arc::clone(&self);
-        let _permit = shared.readers.acquire().await;
-        let read = blocking(&*shared.system, move || chunk.describe(&self.root, &self.divisions, purpose));
+    async fn list_chunk(
+        self: Arc<Self>,
+        chunk: TaskChunk,
+        chunk_options: ChunkOptions,
+    ) -> Result<InputListing, TaskError> {
+        let context = Arc::clone(&self);
+        let _permit = context.read_permits.acquire().await;
+        let read = run_blocking(&*context.system, move || chunk.describe(&self.root, &self.split_cache, chunk_options));
         Ok(read.await.map_err(|source| TaskError::ReadAborted { subject: "chunk", source })??)
     }
 
-    fn note(&self, task: TaskId, remark: Remark, path: &[u8]) {
-        let note = OutputNote { task, path: path.to_vec(), kind: NoteKind::Remark(remark) };
-        if self.committed.lock().add_note(&note) {
-            self.journal.write([journal::Entry::Output(note)], None);
+    fn record_caveat(&self, task: TaskId, caveat: OutputCaveat, path: &[u8]) {
+        let note = OutputNote { task, path: path.to_vec(), kind: OutputNoteKind::Caveat(caveat) };
+        if self.committed_outputs.lock().add_note(&note) {
+            self.journal.write([journal::JournalEntry::Output(note)], None);
         }
     }
 
-    async fn read(self: Arc<Self>, task: TaskId, view: View, is_local: bool, tried: u32) -> Result<Listing, TaskError> {
-        let shared = Arc::clone(&self);
-        let _permit = shared.readers.acquire().await;
+    async fn list_inputs(
+        self: Arc<Self>,
+        task: TaskId,
+        view: InputView,
+        is_local: bool,
+        attempt_count: u32,
+    ) -> Result<InputListing, TaskError> {
+        let context = Arc::clone(&self);
+        let _permit = context.read_permits.acquire().await;
         let read = move || {
             let inputs = view.local_inputs(&self.root);
-            let mut reads = 1;
+            let mut pass = 1;
             loop {
-                // A missing file that was named explicitly is an error. One that was only discovered may have been
-                // renamed since the previous pass, so later passes take only files that stay in place.
-                let locals = match (tried + reads).saturating_sub(2) {
+                // A missing file is an error if it was declared explicitly. A discovered file may just have been
+                // renamed since the previous pass, so retries list only the files that stay in place.
+                let local_files = match (attempt_count + pass).saturating_sub(2) {
                     0 => listing::list(&self.root, &inputs)?,
-                    moves => listing::list_settled(&self.root, &inputs, SETTLE_DELAY * moves.min(MAX_SETTLE_FACTOR))?,
+                    retries => {
+                        listing::list_settled(&self.root, &inputs, SETTLE_DELAY * retries.min(MAX_SETTLE_FACTOR))?
+                    }
                 };
-                match view.describe(locals, &self.root, &self.contents.for_task(), is_local, &|remark, path| {
-                    self.note(task, remark, path);
+                match view.describe(local_files, &self.root, &self.hasher.for_task(), is_local, &|caveat, path| {
+                    self.record_caveat(task, caveat, path);
                 }) {
-                    // Files may also have moved while they were read, so they are listed again.
-                    Err(_) if reads < MAX_READS => reads += 1,
-                    described => return described,
+                    // A file may have moved while it was being read, so list the files again.
+                    Err(_) if pass < MAX_READ_PASSES => pass += 1,
+                    result => return result,
                 }
             }
         };
-        Ok(blocking(&*shared.system, read)
+        Ok(run_blocking(&*context.system, read)
             .await
             .map_err(|source| TaskError::ReadAborted { subject: "inputs", source })??)
     }

@@ -1,88 +1,90 @@
-//! Records what reports need beyond the manager's records: why tasks waited, when hosts were disconnected, which work
-//! was wasted, and the traffic of each host. It makes no decisions.
+//! Produces the timeline events that reports need in addition to the manager's records: why tasks waited, when hosts
+//! were unavailable, which attempts were wasted, and each host's traffic. None of this affects scheduling.
 
 use std::mem::take;
 use std::time::Duration;
 
 use titan_collections::{SortedMap, SortedSet};
-use titan_config::text::cut;
-use titan_manager::journal::{Aside, Traffic, Why};
-use titan_manager::{Counts, HostId, Report};
+use titan_config::text::truncate_chars;
+use titan_manager::journal::{HostTraffic, TimelineEvent, WasteReason};
+use titan_manager::{HostId, ManagerReport, TaskCounts};
 use titan_proto::id::{AttemptId, TaskId};
 use tokio::time::Instant;
 
 use super::notification::Notification;
 
-/// Interval between two samples.
+/// Interval between samples of the wait reasons and the traffic.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum numbers of changes and of wasted attempts that one process records. Later ones are dropped.
+/// Limits on the number of state changes and wasted attempts that one process records. Later ones are dropped.
 const MAX_CHANGES: u32 = 10_000;
-const MAX_WASTED: u32 = 20_000;
-/// Maximum length of a reason, in characters.
-const MAX_CHARS: usize = 200;
-/// Minimum traffic for an intermediate entry, and the fraction by which it must have grown since the last one. A host
-/// thus has few entries, and little of the count is lost if titan is killed.
+const MAX_WASTED_ATTEMPTS: u32 = 20_000;
+const MAX_WAIT_REASON_CHARS: usize = 200;
+/// Traffic is recorded once the unrecorded amount reaches both `MIN_TRAFFIC_BYTES` and the recorded total divided by
+/// `TRAFFIC_GROWTH_DIVISOR`. This keeps the number of events low, yet loses little of the count if Titan is killed.
 const MIN_TRAFFIC_BYTES: u64 = 1 << 20;
-const GROWTH: u64 = 10;
+const TRAFFIC_GROWTH_DIVISOR: u64 = 10;
 
-/// The most recently recorded state.
-pub(super) struct Timeline {
-    next_sample: Instant,
-    /// The last reasons for waiting, without their numbers, which change all the time.
-    waits: Vec<String>,
-    /// Hosts that are currently unavailable.
-    out: SortedSet<HostId>,
+/// Tracks the most recently recorded state, so that only changes produce timeline events.
+pub(super) struct TimelineTracker {
+    next_sample_at: Instant,
+    /// The last recorded wait reasons, with digits removed because the counts change constantly.
+    wait_reason_patterns: Vec<String>,
+    unavailable_hosts: SortedSet<HostId>,
     slots: SortedMap<HostId, u32>,
-    running: SortedMap<(TaskId, HostId), (AttemptId, Instant)>,
-    traffic: SortedMap<HostId, Counted>,
+    running_attempts: SortedMap<(TaskId, HostId), (AttemptId, Instant)>,
+    traffic: SortedMap<HostId, TrafficCounter>,
     is_stopping: bool,
-    changes_left: u32,
-    wasted_left: u32,
+    remaining_changes: u32,
+    remaining_wasted_attempts: u32,
 }
 
-/// Traffic of a host.
+/// The traffic to and from one host.
 #[derive(Debug, Default, Clone, Copy)]
-struct Counted {
+struct TrafficCounter {
     recorded_bytes: u64,
-    unrecorded: Traffic,
+    unrecorded: HostTraffic,
     /// Traffic not yet reported to the observer.
-    unreported: Traffic,
+    unreported: HostTraffic,
 }
 
-impl Timeline {
+impl TimelineTracker {
     pub(super) fn new(now: Instant) -> Self {
         Self {
-            next_sample: now + SAMPLE_INTERVAL,
-            waits: Vec::new(),
-            out: SortedSet::new(),
+            next_sample_at: now + SAMPLE_INTERVAL,
+            wait_reason_patterns: Vec::new(),
+            unavailable_hosts: SortedSet::new(),
             slots: SortedMap::new(),
-            running: SortedMap::new(),
+            running_attempts: SortedMap::new(),
             traffic: SortedMap::new(),
             is_stopping: false,
-            changes_left: MAX_CHANGES,
-            wasted_left: MAX_WASTED,
+            remaining_changes: MAX_CHANGES,
+            remaining_wasted_attempts: MAX_WASTED_ATTEMPTS,
         }
     }
 
-    /// Returns the timeline entries for a notification.
-    pub(super) fn on_notification(&mut self, now: Instant, notification: &Notification) -> Vec<Aside> {
+    /// Returns the timeline events for a notification.
+    pub(super) fn on_notification(&mut self, now: Instant, notification: &Notification) -> Vec<TimelineEvent> {
         match notification {
-            Notification::Lost { host, .. }
-            | Notification::Away { host, .. }
-            | Notification::Down { host, .. }
-            | Notification::Manager(Report::Unhealthy { host, .. }) => self.leave(*host, Aside::Away(*host)),
-            Notification::Manager(Report::Quarantined { host, .. }) => self.leave(*host, Aside::Quarantined(*host)),
-            Notification::Joined { host, joined } => {
-                let sent_bytes = joined.stats.sent_bytes.unwrap_or(0);
-                self.count(*host, Traffic { sent_bytes, received_bytes: 0 });
-                self.rejoin(*host)
+            Notification::SessionLost { host, .. }
+            | Notification::Disconnected { host, .. }
+            | Notification::HostDown { host, .. }
+            | Notification::Manager(ManagerReport::Unhealthy { host, .. }) => {
+                self.mark_unavailable(*host, TimelineEvent::HostUnreachable(*host))
             }
-            Notification::Back { host }
-            | Notification::Manager(Report::Released { host, .. } | Report::HealthyAgain { host }) => {
-                self.rejoin(*host)
+            Notification::Manager(ManagerReport::Quarantined { host, .. }) => {
+                self.mark_unavailable(*host, TimelineEvent::HostQuarantined(*host))
             }
-            Notification::Manager(report) => self.report(now, report),
-            Notification::Missed(end) => self.end_all(now, end.task, Why::Stopped),
+            Notification::HostJoined { host, info } => {
+                let sent_bytes = info.launch_stats.sent_bytes.unwrap_or(0);
+                self.count_traffic(*host, HostTraffic { sent_bytes, received_bytes: 0 });
+                self.mark_available(*host)
+            }
+            Notification::Reconnected { host }
+            | Notification::Manager(
+                ManagerReport::QuarantineLifted { host, .. } | ManagerReport::HealthyAgain { host },
+            ) => self.mark_available(*host),
+            Notification::Manager(report) => self.on_report(now, report),
+            Notification::TaskNotCompleted(outcome) => self.record_task_wasted(now, outcome.task, WasteReason::Stopped),
             Notification::Stopping(_) | Notification::Cancelling => {
                 self.is_stopping = true;
                 Vec::new()
@@ -91,160 +93,191 @@ impl Timeline {
         }
     }
 
-    fn report(&mut self, now: Instant, report: &Report) -> Vec<Aside> {
+    fn on_report(&mut self, now: Instant, report: &ManagerReport) -> Vec<TimelineEvent> {
         match report {
-            Report::Started { task, attempt, host } => {
-                self.running.insert((*task, *host), (*attempt, now));
+            ManagerReport::Started { task, attempt, host } => {
+                self.running_attempts.insert((*task, *host), (*attempt, now));
                 Vec::new()
             }
-            Report::Adopted { task, attempt, host, elapsed } => {
-                self.running.insert((*task, *host), (*attempt, now.checked_sub(*elapsed).unwrap_or(now)));
+            ManagerReport::Adopted { task, attempt, host, elapsed } => {
+                self.running_attempts.insert((*task, *host), (*attempt, now.checked_sub(*elapsed).unwrap_or(now)));
                 Vec::new()
             }
-            Report::Completed { task, host, .. } => {
-                self.running.remove(&(*task, *host));
-                self.end_all(now, *task, Why::Slower)
+            ManagerReport::Completed { task, host, .. } => {
+                self.running_attempts.remove(&(*task, *host));
+                self.record_task_wasted(now, *task, WasteReason::Slower)
             }
-            // The end of a FAILED task includes the duration of its last attempt.
-            Report::AttemptFailed { task, host, attempt, of, process: Some(_), .. } if attempt >= of => {
-                self.running.remove(&(*task, *host));
+            // The last attempt of a failed task needs no event, because the task's outcome includes its duration.
+            ManagerReport::AttemptFailed { task, host, attempt_number, max_attempts, process: Some(_), .. }
+                if attempt_number >= max_attempts =>
+            {
+                self.running_attempts.remove(&(*task, *host));
                 Vec::new()
             }
-            Report::AttemptFailed { task, host, process, .. } => {
-                let ran = process.map(|process| Duration::from_micros(process.wall_us));
-                self.end(now, *task, *host, ran, Why::Failed)
+            ManagerReport::AttemptFailed { task, host, process, .. } => {
+                let run_time = process.map(|process| Duration::from_micros(process.wall_us));
+                self.record_wasted(now, *task, *host, run_time, WasteReason::Failed)
             }
-            Report::HostLacks { task, host, .. } | Report::SetupFailed { task, host, .. } => {
-                self.end(now, *task, *host, None, Why::Failed)
+            ManagerReport::HostExcluded { task, host, .. } | ManagerReport::SetupFailed { task, host, .. } => {
+                self.record_wasted(now, *task, *host, None, WasteReason::Failed)
             }
-            Report::Requeued { task, host, .. } => self.end(now, *task, *host, None, Why::Stopped),
-            Report::Lost { host, .. } => {
-                let lost: Vec<TaskId> =
-                    self.running.keys().filter(|(_, at)| at == host).map(|(task, _)| *task).collect();
-                let why = if self.is_stopping { Why::Stopped } else { Why::Lost };
-                lost.into_iter().flat_map(|task| self.end(now, task, *host, None, why)).collect()
+            ManagerReport::Requeued { task, host, .. } => {
+                self.record_wasted(now, *task, *host, None, WasteReason::Stopped)
             }
-            Report::Speculated { host, .. } => self.change(Aside::Helps(*host)),
+            ManagerReport::WorkerLost { host, .. } => {
+                let lost_tasks: Vec<TaskId> = self
+                    .running_attempts
+                    .keys()
+                    .filter(|(_, attempt_host)| attempt_host == host)
+                    .map(|(task, _)| *task)
+                    .collect();
+                let reason = if self.is_stopping { WasteReason::Stopped } else { WasteReason::Lost };
+                lost_tasks.into_iter().flat_map(|task| self.record_wasted(now, task, *host, None, reason)).collect()
+            }
+            ManagerReport::SpeculationStarted { host, .. } => {
+                self.record_change(TimelineEvent::SpeculativeAttempt(*host))
+            }
             _ => Vec::new(),
         }
     }
 
     /// Records a host's number of slots, if it has changed.
-    pub(super) fn join(&mut self, host: HostId, slots: u32) -> Vec<Aside> {
-        let before = self.slots.insert(host, slots);
-        if before == Some(slots) { Vec::new() } else { vec![Aside::Slots { host, slots }] }
+    pub(super) fn set_slots(&mut self, host: HostId, slots: u32) -> Vec<TimelineEvent> {
+        let previous_slots = self.slots.insert(host, slots);
+        if previous_slots == Some(slots) { Vec::new() } else { vec![TimelineEvent::HostJoined { host, slots }] }
     }
 
-    /// Counts traffic to and from a host.
-    pub(super) fn count(&mut self, host: HostId, traffic: Traffic) {
-        let counted = self.traffic.entry(host).or_default();
-        counted.unrecorded += traffic;
-        counted.unreported += traffic;
+    /// Adds to the traffic count of a host.
+    pub(super) fn count_traffic(&mut self, host: HostId, traffic: HostTraffic) {
+        let counter = self.traffic.entry(host).or_default();
+        counter.unrecorded += traffic;
+        counter.unreported += traffic;
     }
 
-    /// Returns true if the next sample is due.
-    pub(super) fn is_due(&mut self, now: Instant) -> bool {
-        let is_due = now >= self.next_sample;
+    /// Returns true if a sample is due, and if so, schedules the next one.
+    pub(super) fn poll_sample_timer(&mut self, now: Instant) -> bool {
+        let is_due = now >= self.next_sample_at;
         if is_due {
-            self.next_sample = now + SAMPLE_INTERVAL;
+            self.next_sample_at = now + SAMPLE_INTERVAL;
         }
         is_due
     }
 
-    /// Returns the changes since the last sample. `waits` are the manager's reasons why tasks wait.
-    pub(super) fn sample(&mut self, counts: &Counts, mut waits: Vec<String>) -> Vec<Aside> {
-        let Counts { total, scheduled, running, completed, failed, cancelled, is_growing } = *counts;
+    /// Returns the events for changes since the last sample. `wait_reasons` are the manager's explanations of why tasks
+    /// are waiting.
+    pub(super) fn sample(&mut self, counts: &TaskCounts, mut wait_reasons: Vec<String>) -> Vec<TimelineEvent> {
+        let TaskCounts { total, scheduled, running, completed, failed, cancelled, is_growing } = *counts;
         let pending = total.saturating_sub(scheduled + running + completed + failed + cancelled);
         if is_growing && pending + scheduled == 0 {
-            waits.push("hosts are waiting for more input values".to_owned());
+            wait_reasons.push("hosts are waiting for more input values".to_owned());
         }
         if running == 0 && scheduled > 0 {
-            waits.push("tasks are queued on their hosts, probably waiting for input files".to_owned());
+            wait_reasons.push("tasks are queued on their hosts, probably waiting for input files".to_owned());
         }
-        if self.changes_left == 0 {
-            waits.clear();
+        if self.remaining_changes == 0 {
+            wait_reasons.clear();
         }
-        let mut asides = self.grown();
-        let shapes: Vec<String> =
-            waits.iter().map(|why| why.chars().filter(|c| !c.is_ascii_digit()).collect()).collect();
-        if self.waits != shapes {
-            self.waits = shapes;
-            self.changes_left = self.changes_left.saturating_sub(1);
-            asides.push(Aside::Waits(waits.iter().map(|why| cut(why, MAX_CHARS)).collect()));
+        let mut events = self.record_grown_traffic();
+        let patterns: Vec<String> =
+            wait_reasons.iter().map(|reason| reason.chars().filter(|c| !c.is_ascii_digit()).collect()).collect();
+        if self.wait_reason_patterns != patterns {
+            self.wait_reason_patterns = patterns;
+            self.remaining_changes = self.remaining_changes.saturating_sub(1);
+            events.push(TimelineEvent::WaitReasons(
+                wait_reasons.iter().map(|reason| truncate_chars(reason, MAX_WAIT_REASON_CHARS)).collect(),
+            ));
         }
-        asides
+        events
     }
 
-    /// Returns the traffic that has grown enough to be recorded.
-    fn grown(&mut self) -> Vec<Aside> {
-        self.record_traffic(|counted| {
-            counted.unrecorded.bytes() >= MIN_TRAFFIC_BYTES.max(counted.recorded_bytes / GROWTH)
+    /// Returns events for the hosts whose traffic has grown enough to be recorded.
+    fn record_grown_traffic(&mut self) -> Vec<TimelineEvent> {
+        self.record_traffic(|counter| {
+            counter.unrecorded.total_bytes() >= MIN_TRAFFIC_BYTES.max(counter.recorded_bytes / TRAFFIC_GROWTH_DIVISOR)
         })
     }
 
-    /// Returns all unrecorded traffic, at the end of the batch.
-    pub(super) fn close(&mut self) -> Vec<Aside> {
-        self.record_traffic(|counted| counted.unrecorded.bytes() > 0)
+    /// Returns events for all unrecorded traffic. Called at the end of the run.
+    pub(super) fn close(&mut self) -> Vec<TimelineEvent> {
+        self.record_traffic(|counter| counter.unrecorded.total_bytes() > 0)
     }
 
-    fn record_traffic(&mut self, is_due: fn(&Counted) -> bool) -> Vec<Aside> {
-        let due = self.traffic.iter_mut().filter(|(_, counted)| is_due(counted));
-        let record = |(&host, counted): (&HostId, &mut Counted)| {
-            counted.recorded_bytes += counted.unrecorded.bytes();
-            Aside::Moved { host, traffic: take(&mut counted.unrecorded) }
+    fn record_traffic(&mut self, is_due: fn(&TrafficCounter) -> bool) -> Vec<TimelineEvent> {
+        let due_counters = self.traffic.iter_mut().filter(|(_, counter)| is_due(counter));
+        let record = |(&host, counter): (&HostId, &mut TrafficCounter)| {
+            counter.recorded_bytes += counter.unrecorded.total_bytes();
+            TimelineEvent::BytesTransferred { host, traffic: take(&mut counter.unrecorded) }
         };
-        due.map(record).collect()
+        due_counters.map(record).collect()
     }
 
-    /// Returns the traffic since the last call, for display.
-    pub(super) fn take_traffic(&mut self) -> Vec<Notification> {
-        let moved = self.traffic.iter_mut().filter(|(_, counted)| counted.unreported.bytes() > 0);
-        moved.map(|(&host, counted)| Notification::Moved { host, traffic: take(&mut counted.unreported) }).collect()
+    /// Returns notifications for the traffic since the last call.
+    pub(super) fn take_traffic_notifications(&mut self) -> Vec<Notification> {
+        let counters = self.traffic.iter_mut().filter(|(_, counter)| counter.unreported.total_bytes() > 0);
+        counters
+            .map(|(&host, counter)| Notification::BytesTransferred { host, traffic: take(&mut counter.unreported) })
+            .collect()
     }
 
-    fn leave(&mut self, host: HostId, aside: Aside) -> Vec<Aside> {
-        // A change that was not recorded needs no end either.
-        if self.changes_left > 0 && self.out.insert(host) { self.change(aside) } else { Vec::new() }
+    fn mark_unavailable(&mut self, host: HostId, event: TimelineEvent) -> Vec<TimelineEvent> {
+        // Past the limit, do not track the host. Otherwise `HostAvailable` would be recorded for an outage that was
+        // never recorded.
+        if self.remaining_changes > 0 && self.unavailable_hosts.insert(host) {
+            self.record_change(event)
+        } else {
+            Vec::new()
+        }
     }
 
-    fn rejoin(&mut self, host: HostId) -> Vec<Aside> {
-        if self.out.remove(&host) { vec![Aside::Back(host)] } else { Vec::new() }
+    fn mark_available(&mut self, host: HostId) -> Vec<TimelineEvent> {
+        if self.unavailable_hosts.remove(&host) { vec![TimelineEvent::HostAvailable(host)] } else { Vec::new() }
     }
 
-    fn change(&mut self, aside: Aside) -> Vec<Aside> {
-        let has_room = self.changes_left > 0;
-        self.changes_left = self.changes_left.saturating_sub(1);
-        if has_room { vec![aside] } else { Vec::new() }
+    fn record_change(&mut self, event: TimelineEvent) -> Vec<TimelineEvent> {
+        let is_within_limit = self.remaining_changes > 0;
+        self.remaining_changes = self.remaining_changes.saturating_sub(1);
+        if is_within_limit { vec![event] } else { Vec::new() }
     }
 
-    /// Ends all attempts at a task.
-    fn end_all(&mut self, now: Instant, task: TaskId, why: Why) -> Vec<Aside> {
-        let of_task = self.running.range((task, HostId(0))..=(task, HostId(u32::MAX)));
-        let hosts: Vec<HostId> = of_task.map(|((_, host), _)| *host).collect();
-        hosts.into_iter().flat_map(|host| self.end(now, task, host, None, why)).collect()
+    /// Records all running attempts of a task as wasted.
+    fn record_task_wasted(&mut self, now: Instant, task: TaskId, reason: WasteReason) -> Vec<TimelineEvent> {
+        let task_attempts = self.running_attempts.range((task, HostId(0))..=(task, HostId(u32::MAX)));
+        let hosts: Vec<HostId> = task_attempts.map(|((_, host), _)| *host).collect();
+        hosts.into_iter().flat_map(|host| self.record_wasted(now, task, host, None, reason)).collect()
     }
 
-    /// Ends a wasted attempt. `ran` is its duration, if its host measured it.
-    fn end(&mut self, now: Instant, task: TaskId, host: HostId, ran: Option<Duration>, why: Why) -> Vec<Aside> {
-        let Some((attempt, since)) = self.running.remove(&(task, host)) else { return Vec::new() };
-        if self.wasted_left == 0 {
+    /// Records an attempt as wasted. `run_time` is its duration as measured by its host, if known.
+    fn record_wasted(
+        &mut self,
+        now: Instant,
+        task: TaskId,
+        host: HostId,
+        run_time: Option<Duration>,
+        reason: WasteReason,
+    ) -> Vec<TimelineEvent> {
+        let Some((attempt, started_at)) = self.running_attempts.remove(&(task, host)) else { return Vec::new() };
+        if self.remaining_wasted_attempts == 0 {
             return Vec::new();
         }
-        self.wasted_left -= 1;
-        let ran = ran.unwrap_or_else(|| now.saturating_duration_since(since));
-        vec![Aside::InVain { task, attempt, host, ran_ms: ran.as_millis() as u64, why }]
+        self.remaining_wasted_attempts -= 1;
+        let run_time = run_time.unwrap_or_else(|| now.saturating_duration_since(started_at));
+        vec![TimelineEvent::AttemptWasted { task, attempt, host, ran_ms: run_time.as_millis() as u64, reason }]
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use titan_manager::{Lifecycle, TaskEnd};
+    use titan_manager::{TaskLifecycle, TaskOutcome};
     use titan_proto::id::{Epoch, JobId};
 
     use super::*;
 
     const HOST: HostId = HostId(0);
-    const OTHER: HostId = HostId(1);
+    const OTHER_HOST: HostId = HostId(1);
+    // Attempt `n` belongs to task `n / 10`.
+    const FIRST_ATTEMPT: u32 = 10;
+    const SECOND_ATTEMPT: u32 = 11;
+    const OTHER_TASK_ATTEMPT: u32 = 20;
 
     fn task(index: u32) -> TaskId {
         TaskId { job: JobId(0), index }
@@ -255,119 +288,160 @@ mod tests {
     }
 
     fn started(number: u32, host: HostId) -> Notification {
-        Notification::Manager(Report::Started { task: task(number / 10), attempt: attempt(number), host })
+        Notification::Manager(ManagerReport::Started { task: task(number / 10), attempt: attempt(number), host })
     }
 
     fn completed(number: u32, host: HostId) -> Notification {
         let task = task(number / 10);
         let attempt = attempt(number);
-        let compute = Duration::ZERO;
-        Notification::Manager(Report::Completed { task, attempt, host, compute, process: None })
+        let run_time = Duration::ZERO;
+        Notification::Manager(ManagerReport::Completed { task, attempt, host, run_time, process: None })
     }
 
-    /// Feeds these notifications to a timeline, one second apart.
-    fn recorded(notifications: impl IntoIterator<Item = Notification>) -> Vec<Aside> {
-        let begun = Instant::now();
-        let mut timeline = Timeline::new(begun);
+    /// Feeds notifications to a new tracker one second apart, and returns the resulting events.
+    fn timeline_events(notifications: impl IntoIterator<Item = Notification>) -> Vec<TimelineEvent> {
+        let started_at = Instant::now();
+        let mut timeline = TimelineTracker::new(started_at);
         let notifications = notifications.into_iter().zip(0..);
         notifications
             .flat_map(|(notification, second)| {
-                timeline.on_notification(begun + Duration::from_secs(second), &notification)
+                timeline.on_notification(started_at + Duration::from_secs(second), &notification)
             })
             .collect()
     }
 
-    fn wasted(number: u32, host: HostId, ran_ms: u64, why: Why) -> Aside {
-        Aside::InVain { task: task(number / 10), attempt: attempt(number), host, ran_ms, why }
+    fn wasted(number: u32, host: HostId, ran_ms: u64, reason: WasteReason) -> TimelineEvent {
+        TimelineEvent::AttemptWasted { task: task(number / 10), attempt: attempt(number), host, ran_ms, reason }
     }
 
     #[test]
-    fn wasted_work_is_recorded_with_its_duration() {
-        let lost = Notification::Manager(Report::Lost { host: HOST, given_back: 1 });
-        let notifications = [started(10, HOST), started(20, OTHER), lost, started(11, OTHER), completed(11, OTHER)];
-        assert_eq!(recorded(notifications), [wasted(10, HOST, 2_000, Why::Lost)]);
-        let notifications = [started(10, HOST), started(11, OTHER), completed(11, OTHER)];
-        assert_eq!(recorded(notifications), [wasted(10, HOST, 2_000, Why::Slower)]);
-        let end = TaskEnd {
+    fn records_wasted_attempts_with_duration() {
+        let worker_lost = Notification::Manager(ManagerReport::WorkerLost { host: HOST, requeued_count: 1 });
+        let notifications = [
+            started(FIRST_ATTEMPT, HOST),
+            started(OTHER_TASK_ATTEMPT, OTHER_HOST),
+            worker_lost,
+            started(SECOND_ATTEMPT, OTHER_HOST),
+            completed(SECOND_ATTEMPT, OTHER_HOST),
+        ];
+        assert_eq!(timeline_events(notifications), [wasted(FIRST_ATTEMPT, HOST, 2_000, WasteReason::Lost)]);
+        let notifications =
+            [started(FIRST_ATTEMPT, HOST), started(SECOND_ATTEMPT, OTHER_HOST), completed(SECOND_ATTEMPT, OTHER_HOST)];
+        assert_eq!(timeline_events(notifications), [wasted(FIRST_ATTEMPT, HOST, 2_000, WasteReason::Slower)]);
+        let outcome = TaskOutcome {
             task: task(1),
-            state: Lifecycle::Cancelled,
+            state: TaskLifecycle::Cancelled,
             attempt: None,
-            attempts: 1,
+            attempt_count: 1,
             host: None,
             has_result: false,
             process: None,
             reason: None,
         };
-        assert_eq!(recorded([started(10, HOST), Notification::Missed(end)]), [wasted(10, HOST, 1_000, Why::Stopped)]);
-    }
-
-    #[test]
-    fn hosts_leave_once_and_come_back_once() {
-        let away = || Notification::Away { host: HOST, reason: String::new() };
-        let back = |host| Notification::Back { host };
         assert_eq!(
-            recorded([away(), away(), back(HOST), back(HOST), back(OTHER)]),
-            [Aside::Away(HOST), Aside::Back(HOST)]
+            timeline_events([started(FIRST_ATTEMPT, HOST), Notification::TaskNotCompleted(outcome)]),
+            [wasted(FIRST_ATTEMPT, HOST, 1_000, WasteReason::Stopped)]
         );
     }
 
     #[test]
-    fn slots_are_recorded_when_they_change() {
-        let mut timeline = Timeline::new(Instant::now());
-        let record_traffic = [4, 4, 2].map(|slots| timeline.join(HOST, slots));
+    fn repeated_availability_changes_are_recorded_once() {
+        let disconnected = || Notification::Disconnected { host: HOST, reason: String::new() };
+        let reconnected = |host| Notification::Reconnected { host };
         assert_eq!(
-            record_traffic,
-            [vec![Aside::Slots { host: HOST, slots: 4 }], vec![], vec![Aside::Slots { host: HOST, slots: 2 }]]
+            timeline_events([
+                disconnected(),
+                disconnected(),
+                reconnected(HOST),
+                reconnected(HOST),
+                reconnected(OTHER_HOST)
+            ]),
+            [TimelineEvent::HostUnreachable(HOST), TimelineEvent::HostAvailable(HOST)]
         );
     }
 
     #[test]
-    fn reasons_for_waiting_are_recorded_when_they_change_in_more_than_numbers() {
-        let mut timeline = Timeline::new(Instant::now());
-        let mut sample =
-            |waits: &[&str]| timeline.sample(&Counts::default(), waits.iter().map(|why| (*why).into()).collect());
+    fn records_slots_only_on_change() {
+        let mut timeline = TimelineTracker::new(Instant::now());
+        let events = [4, 4, 2].map(|slots| timeline.set_slots(HOST, slots));
+        assert_eq!(
+            events,
+            [
+                vec![TimelineEvent::HostJoined { host: HOST, slots: 4 }],
+                vec![],
+                vec![TimelineEvent::HostJoined { host: HOST, slots: 2 }]
+            ]
+        );
+    }
+
+    #[test]
+    fn ignores_wait_reasons_that_differ_only_in_numbers() {
+        let mut timeline = TimelineTracker::new(Instant::now());
+        let mut sample = |wait_reasons: &[&str]| {
+            timeline.sample(&TaskCounts::default(), wait_reasons.iter().map(|reason| (*reason).into()).collect())
+        };
         assert_eq!(sample(&[]), []);
-        assert_eq!(sample(&["3 wait for b"]), [Aside::Waits(vec!["3 wait for b".to_owned()])]);
+        assert_eq!(sample(&["3 wait for b"]), [TimelineEvent::WaitReasons(vec!["3 wait for b".to_owned()])]);
         assert_eq!(sample(&["2 wait for b"]), []);
-        assert_eq!(sample(&[]), [Aside::Waits(vec![])]);
+        assert_eq!(sample(&[]), [TimelineEvent::WaitReasons(vec![])]);
     }
 
     #[test]
-    fn changes_are_bounded_and_what_has_begun_still_ends() {
-        let mut timeline = Timeline::new(Instant::now());
+    fn recorded_outage_still_ends_after_change_limit() {
+        let mut timeline = TimelineTracker::new(Instant::now());
         let now = Instant::now();
-        timeline.changes_left = 2;
-        timeline.wasted_left = 0;
-        let away = Notification::Away { host: HOST, reason: String::new() };
-        let quarantined = Notification::Manager(Report::Quarantined {
-            host: OTHER,
-            faults: 1,
+        timeline.remaining_changes = 2;
+        timeline.remaining_wasted_attempts = 0;
+        let disconnected = Notification::Disconnected { host: HOST, reason: String::new() };
+        let quarantined = Notification::Manager(ManagerReport::Quarantined {
+            host: OTHER_HOST,
+            consecutive_faults: 1,
             reason: String::new(),
-            span: Duration::ZERO,
+            duration: Duration::ZERO,
         });
-        assert_eq!(timeline.on_notification(now, &away), [Aside::Away(HOST)]);
-        assert_eq!(timeline.sample(&Counts::default(), vec!["a".to_owned()]), [Aside::Waits(vec!["a".to_owned()])]);
-        assert_eq!(timeline.on_notification(now, &quarantined), []);
-        assert_eq!(timeline.on_notification(now, &Notification::Back { host: HOST }), [Aside::Back(HOST)]);
-        assert_eq!(timeline.sample(&Counts::default(), vec!["b".to_owned()]), [Aside::Waits(vec![])]);
-        assert_eq!(timeline.sample(&Counts::default(), vec!["c".to_owned()]), []);
-        timeline.on_notification(now, &started(10, HOST));
+        assert_eq!(timeline.on_notification(now, &disconnected), [TimelineEvent::HostUnreachable(HOST)]);
         assert_eq!(
-            timeline.on_notification(now, &Notification::Manager(Report::Lost { host: HOST, given_back: 1 })),
+            timeline.sample(&TaskCounts::default(), vec!["a".to_owned()]),
+            [TimelineEvent::WaitReasons(vec!["a".to_owned()])]
+        );
+        assert_eq!(timeline.on_notification(now, &quarantined), []);
+        assert_eq!(
+            timeline.on_notification(now, &Notification::Reconnected { host: HOST }),
+            [TimelineEvent::HostAvailable(HOST)]
+        );
+        assert_eq!(timeline.sample(&TaskCounts::default(), vec!["b".to_owned()]), [TimelineEvent::WaitReasons(vec![])]);
+        assert_eq!(timeline.sample(&TaskCounts::default(), vec!["c".to_owned()]), []);
+        timeline.on_notification(now, &started(FIRST_ATTEMPT, HOST));
+        assert_eq!(
+            timeline.on_notification(
+                now,
+                &Notification::Manager(ManagerReport::WorkerLost { host: HOST, requeued_count: 1 })
+            ),
             []
         );
     }
 
     #[test]
-    fn traffic_is_reported_each_time_and_recorded_when_it_has_grown() {
-        let mut timeline = Timeline::new(Instant::now());
-        let traffic = |sent_bytes| Traffic { sent_bytes, received_bytes: 0 };
-        let moved = |sent_bytes| vec![Aside::Moved { host: HOST, traffic: traffic(sent_bytes) }];
-        timeline.count(HOST, traffic(1));
-        assert_eq!((timeline.take_traffic().len(), timeline.take_traffic().len(), timeline.grown()), (1, 0, vec![]));
-        timeline.count(HOST, traffic(20 * MIN_TRAFFIC_BYTES));
-        assert_eq!(timeline.grown(), moved(20 * MIN_TRAFFIC_BYTES + 1));
-        timeline.count(HOST, traffic(MIN_TRAFFIC_BYTES));
-        assert_eq!((timeline.grown(), timeline.close(), timeline.close()), (vec![], moved(MIN_TRAFFIC_BYTES), vec![]));
+    fn traffic_is_always_reported_but_recorded_only_after_growth() {
+        let mut timeline = TimelineTracker::new(Instant::now());
+        let traffic = |sent_bytes| HostTraffic { sent_bytes, received_bytes: 0 };
+        let transferred =
+            |sent_bytes| vec![TimelineEvent::BytesTransferred { host: HOST, traffic: traffic(sent_bytes) }];
+        timeline.count_traffic(HOST, traffic(1));
+        assert_eq!(
+            (
+                timeline.take_traffic_notifications().len(),
+                timeline.take_traffic_notifications().len(),
+                timeline.record_grown_traffic()
+            ),
+            (1, 0, vec![])
+        );
+        timeline.count_traffic(HOST, traffic(20 * MIN_TRAFFIC_BYTES));
+        assert_eq!(timeline.record_grown_traffic(), transferred(20 * MIN_TRAFFIC_BYTES + 1));
+        timeline.count_traffic(HOST, traffic(MIN_TRAFFIC_BYTES));
+        assert_eq!(
+            (timeline.record_grown_traffic(), timeline.close(), timeline.close()),
+            (vec![], transferred(MIN_TRAFFIC_BYTES), vec![])
+        );
     }
 }

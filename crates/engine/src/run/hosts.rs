@@ -1,4 +1,4 @@
-//! The hosts of a batch, and the rules by which the manager uses them.
+//! Builds the manager's configuration and the supervisor of each host.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -7,194 +7,225 @@ use std::time::Duration;
 
 use titan_config::Error;
 use titan_config::cluster::{Cluster, Host, Reach, Scheduler};
-use titan_launch::Launching;
+use titan_launch::LaunchContext;
 use titan_manager::{HostId, RequestId};
 use titan_proto::id::Epoch;
-use titan_proto::message::Work;
-use titan_spec::batch::service::fixed_ports;
-use titan_spec::batch::{Batch, Run};
+use titan_proto::message::JobPayload;
+use titan_spec::batch::service::fixed_port_resources;
+use titan_spec::batch::{Batch, RunSpec};
 use titan_store::checkpoints::Checkpoints;
-use titan_store::journal::Recovery;
+use titan_store::journal::RecoveryScope;
 use tokio::sync::{mpsc, watch};
 
-use super::Ready;
-use crate::driver::Hosts;
+use super::PreparedBatch;
+use crate::driver::DriverHosts;
 use crate::driver::ack_gate::AckGate;
-use crate::driver::additions::Additions;
-use crate::driver::allocations::Allocations;
-use crate::driver::clock::Clock;
+use crate::driver::additions::HostAdditions;
+use crate::driver::allocations::AllocationPools;
+use crate::driver::clock::DriverClock;
 use crate::driver::connection::fits_in_message;
 use crate::driver::handshake::AcceptedBuilds;
-use crate::driver::host::{Common, HostTask};
 use crate::driver::messages::HostEvent;
-use crate::driver::throttle::Throttle;
+use crate::driver::supervisor::{HostSupervisor, SupervisorContext};
+use crate::driver::throttle::ReadThrottle;
 use crate::sinks::LiveBacklog;
-use crate::tasks::spec::{ReadyJob, ReadyTasks, workdir};
+use crate::tasks::spec::{PreparedJob, PreparedTasks, workdir};
 
 /// Maximum size of a host's file cache.
-const CACHE_BYTES: u64 = 10 << 30;
-/// Minimum of the default time to wait for hosts.
+const MAX_CACHE_BYTES: u64 = 10 << 30;
+/// Lower bound on the default timeout for waiting for hosts.
 const MIN_HOST_WAIT: Duration = Duration::from_secs(10);
 
-impl<'a> Ready<'a> {
-    pub(super) fn manager_config(&self) -> titan_manager::Config {
-        let Scheduler { policy, tick, heartbeat, unhealthy_after, lease, wait_for_hosts, quarantine, .. } =
-            self.scheduler;
-        let Scheduler { crash_limit, min_workers, speculates, .. } = self.scheduler;
-        let rules = &self.batch.rules;
-        titan_manager::Config {
-            epoch: Epoch(self.past.epoch.0 + 1),
+impl<'a> PreparedBatch<'a> {
+    pub(super) fn manager_config(&self) -> titan_manager::ManagerConfig {
+        let Scheduler {
             policy,
-            tick,
-            heartbeat,
+            tick: tick_interval,
+            heartbeat: heartbeat_interval,
             unhealthy_after,
             lease,
-            wait_for_hosts: wait_for_hosts.unwrap_or(lease.max(MIN_HOST_WAIT)),
-            waits_at_start: self.past.may_have_agents || wait_for_hosts.is_some_and(|span| !span.is_zero()),
-            quarantine,
+            wait_for_hosts,
+            quarantine: quarantine_duration,
+            ..
+        } = self.scheduler;
+        let Scheduler { crash_limit, min_workers, speculates, .. } = self.scheduler;
+        let settings = &self.batch.settings;
+        titan_manager::ManagerConfig {
+            epoch: Epoch(self.recovered.epoch.0 + 1),
+            policy,
+            tick_interval,
+            heartbeat_interval,
+            unhealthy_after,
+            lease,
+            host_wait_timeout: wait_for_hosts.unwrap_or(lease.max(MIN_HOST_WAIT)),
+            waits_for_initial_hosts: self.recovered.may_have_agents
+                || wait_for_hosts.is_some_and(|timeout| !timeout.is_zero()),
+            quarantine_duration,
             crash_limit,
             min_workers,
             speculates,
-            follows: false,
-            late_span: match self.directory.journal().recovery() {
-                Recovery::SameMachine => Duration::ZERO,
-                Recovery::AnyReplica { overlap } => overlap,
+            is_follower: false,
+            leader_overlap: match self.directory.journal().recovery_scope() {
+                RecoveryScope::SameMachine => Duration::ZERO,
+                RecoveryScope::AnyReplica { overlap } => overlap,
             },
-            halt: rules.halt,
-            start_delay: rules.start_delay,
-            max_load: rules.max_load,
-            min_free_memory_bytes: rules.min_free_memory_bytes,
+            halt: settings.halt,
+            start_delay: settings.start_delay,
+            max_load: settings.max_load,
+            min_free_memory_bytes: settings.min_free_memory_bytes,
         }
     }
 
-    pub(super) fn host_tasks(
+    pub(super) fn create_host_supervisors(
         &self,
-        clock: Clock,
+        clock: DriverClock,
         live_backlog: Option<LiveBacklog>,
-        config: &titan_manager::Config,
+        config: &titan_manager::ManagerConfig,
         checkpoints: Checkpoints,
         events: mpsc::Sender<HostEvent>,
-        added: Vec<RequestId>,
-    ) -> Result<Hosts<'a>, Error> {
-        let pause = watch::Sender::new(false);
-        let stop = watch::Sender::new(false);
+        added_host_requests: Vec<RequestId>,
+    ) -> Result<DriverHosts<'a>, Error> {
+        let pause_tx = watch::Sender::new(false);
+        let stop_tx = watch::Sender::new(false);
         let journal = self.directory.journal().clone();
         let cluster = &self.batch.cluster;
-        let launching = self.launching();
-        let has_kernels = self.batch.jobs.iter().any(|job| matches!(job.run, Run::Kernel(_) | Run::Kernels { .. }));
-        let common = Arc::new(Common {
-            launching: launching(cluster, "")?,
-            throttle: Throttle::new(live_backlog, self.scheduler.heartbeat, self.scheduler.lease),
-            gate: AckGate { committed: journal.committed(), is_paused: pause.subscribe() },
+        let new_launch_context = self.launch_context_factory();
+        let has_kernels =
+            self.batch.jobs.iter().any(|job| matches!(job.run, RunSpec::Kernel(_) | RunSpec::KernelPerTask { .. }));
+        let shared_context = Arc::new(SupervisorContext {
+            launch_context: new_launch_context(cluster, "")?,
+            throttle: ReadThrottle::new(live_backlog, self.scheduler.heartbeat, self.scheduler.lease),
+            gate: AckGate { commit_status: journal.committed(), is_paused: pause_tx.subscribe() },
             journal,
             checkpoints,
             spool: self.directory.spool(),
             clock,
             events,
-            stop: stop.subscribe(),
+            stop: stop_tx.subscribe(),
             batch: self.directory.id().clone(),
             epoch: config.epoch,
-            waits_at_start: config.waits_at_start,
+            waits_for_initial_hosts: config.waits_for_initial_hosts,
             system: Arc::clone(self.directory.system()),
             network: self.directory.system().network_changes(),
             secret: self.directory.secret(),
-            heartbeat: self.scheduler.heartbeat,
+            heartbeat_interval: self.scheduler.heartbeat,
             lease: self.scheduler.lease,
             start_timeout: cluster.ssh.start_timeout,
             max_result_bytes: self.max_result_bytes(),
-            cache_bytes: CACHE_BYTES,
+            cache_bytes: MAX_CACHE_BYTES,
             reports_load: config.max_load.is_some() || config.min_free_memory_bytes.is_some(),
             reports_gpus: self.batch.jobs.iter().any(|job| job.request.gpu_thousandths > 0),
-            accepted_builds: if has_kernels { AcceptedBuilds::Own } else { AcceptedBuilds::OwnOrRunning },
-            next_worker: Arc::new(AtomicU32::new(0)),
-            ports: self.batch.jobs.iter().filter_map(|job| job.service.as_ref()).flat_map(fixed_ports).collect(),
+            accepted_builds: if has_kernels { AcceptedBuilds::Identical } else { AcceptedBuilds::IdenticalOrRunning },
+            next_worker_id: Arc::new(AtomicU32::new(0)),
+            port_resources: self
+                .batch
+                .jobs
+                .iter()
+                .filter_map(|job| job.service.as_ref())
+                .flat_map(fixed_port_resources)
+                .collect(),
         });
         let batch = self.batch;
         let transport = Arc::clone(&self.options.transport);
-        let share = cluster.local_share_bytes();
-        let task = move |id, host: &Host, wanted, common| HostTask {
+        let local_share_bytes = cluster.local_share_bytes();
+        let new_supervisor = move |id, host: &Host, demand, shared_context| HostSupervisor {
             id,
-            wanted,
+            demand,
             host: host.clone(),
-            memory_bytes: match host.reach {
-                Reach::Local => Some(host.memory.unwrap_or(share).min(share)),
+            memory_limit_bytes: match host.reach {
+                Reach::Local => Some(host.memory.unwrap_or(local_share_bytes).min(local_share_bytes)),
                 _ => host.memory,
             },
             launcher: transport.launcher(host, &cluster.ssh),
-            common,
+            context: shared_context,
         };
-        let mut tasks = Vec::new();
-        let mut allocations = Allocations::default();
+        let mut supervisors = Vec::new();
+        let mut allocations = AllocationPools::default();
         for host in &cluster.hosts {
-            let id =
-                HostId(self.hosts.iter().position(|name| *name == host.name).expect("all hosts are among them") as u32);
-            tasks.push(task(id, host, allocations.add(id, host), Arc::clone(&common)));
+            let id = HostId(
+                self.host_names.iter().position(|name| *name == host.name).expect("every host of the cluster has an ID")
+                    as u32,
+            );
+            supervisors.push(new_supervisor(id, host, allocations.add(id, host), Arc::clone(&shared_context)));
         }
-        let works: Vec<Work> = self.jobs.iter().map(|job| job.spec.work.clone()).collect();
-        let new_host = move |id: HostId, host: &Host| {
-            check_addition(batch, &works, host)?;
-            // What the other hosts share may lack something that this one needs, such as a directory for ssh's sockets.
-            let alone = Cluster { hosts: vec![host.clone()], ..cluster.clone() };
-            let launching = launching(&alone, &format!("-{}", id.0))?;
-            Ok(task(id, host, None, Arc::new(Common { launching, ..Common::clone(&common) })))
+        let payloads: Vec<JobPayload> = self.jobs.iter().map(|job| job.spec.work.clone()).collect();
+        let supervisor_factory = move |id: HostId, host: &Host| {
+            check_can_add_host(batch, &payloads, host)?;
+            // The shared launch context may be missing a resource that this host needs, such as a directory for SSH
+            // control sockets.
+            let single_host_cluster = Cluster { hosts: vec![host.clone()], ..cluster.clone() };
+            let launch_context = new_launch_context(&single_host_cluster, &format!("-{}", id.0))?;
+            Ok(new_supervisor(
+                id,
+                host,
+                None,
+                Arc::new(SupervisorContext { launch_context, ..SupervisorContext::clone(&shared_context) }),
+            ))
         };
-        let additions = Additions { new_host: Some(Box::new(new_host)), applied: added };
-        Ok(Hosts { additions, tasks, allocations, pause, stop })
+        let host_additions = HostAdditions {
+            supervisor_factory: Some(Box::new(supervisor_factory)),
+            applied_requests: added_host_requests,
+        };
+        Ok(DriverHosts { host_additions, supervisors, allocations, pause_tx, stop_tx })
     }
 
-    /// Returns a function that prepares to reach a cluster. Its second argument tells several such clusters apart.
-    fn launching(&self) -> impl Fn(&Cluster, &str) -> Result<Arc<Launching>, Error> + use<'a> {
+    /// Returns a function that creates the launch context for a cluster. Its second argument is a suffix that makes the
+    /// context's name unique.
+    fn launch_context_factory(&self) -> impl Fn(&Cluster, &str) -> Result<Arc<LaunchContext>, Error> + use<'a> {
         let batch = self.batch;
         let directory = self.directory;
         let lease = self.scheduler.lease;
         let transport = Arc::clone(&self.options.transport);
-        let has_commands = self.jobs.iter().any(|job| matches!(job.spec.work, Work::Command(_)));
+        let has_commands = self.jobs.iter().any(|job| matches!(job.spec.work, JobPayload::Command(_)));
         move |cluster, suffix| {
-            // The name includes the process id, because the guard of a killed titan process may still remove that process's
-            // directory.
+            // The name includes the process ID, because the guard of a killed titan process may still be removing that
+            // process's directory.
             let name = format!("{}-{}{suffix}", directory.id(), std::process::id());
-            let launching = transport.launching(cluster, &name, Some(&directory.temporaries()))?.for_batch(directory);
-            Ok(Arc::new(Launching {
-                locale: launching.locale.filter(|_| has_commands),
-                folder: unless_current_dir(&batch.folder),
+            let context = transport.launch_context(cluster, &name, Some(&directory.temp_files()))?.for_batch(directory);
+            Ok(Arc::new(LaunchContext {
+                locale: context.locale.filter(|_| has_commands),
+                working_dir: unless_current_dir(&batch.working_dir),
                 lease,
-                ..launching
+                ..context
             }))
         }
     }
 
     /// Returns the maximum size of a task's result, in bytes.
     fn max_result_bytes(&self) -> u64 {
-        let most = |job: &ReadyJob| match &job.tasks {
-            ReadyTasks::Kernel(plan) => (0..plan.tasks()).map(|task| plan.result_bytes(task)).max().unwrap_or(0),
-            ReadyTasks::Command(_) | ReadyTasks::Kernels(_) | ReadyTasks::Parts(_) => u64::MAX,
+        let job_max_bytes = |job: &PreparedJob| match &job.tasks {
+            PreparedTasks::Kernel(plan) => {
+                (0..plan.task_count()).map(|task| plan.result_bytes(task)).max().unwrap_or(0)
+            }
+            PreparedTasks::Command(_) | PreparedTasks::KernelArray(_) | PreparedTasks::Parts(_) => u64::MAX,
         };
-        self.jobs.iter().map(most).max().unwrap_or(0)
+        self.jobs.iter().map(job_max_bytes).max().unwrap_or(0)
     }
 }
 
-/// Checks that a host can join a running batch: nothing that was decided for the other hosts may depend on it.
-fn check_addition(batch: &Batch, works: &[Work], host: &Host) -> Result<(), Error> {
-    let mut larger = batch.clone();
-    larger.cluster.hosts.push(host.clone());
-    let problem = if host.pool().is_some() {
+/// Checks that a host can join a running batch: it must not invalidate any decision that was made for the existing
+/// hosts.
+fn check_can_add_host(batch: &Batch, payloads: &[JobPayload], host: &Host) -> Result<(), Error> {
+    let mut extended_batch = batch.clone();
+    extended_batch.cluster.hosts.push(host.clone());
+    let message = if host.pool().is_some() {
         "Slurm nodes and Kubernetes pods cannot be added to a running batch"
-    } else if batch.cluster.is_local() != larger.cluster.is_local() {
+    } else if batch.cluster.is_local() != extended_batch.cluster.is_local() {
         "the batch was started on the local machine alone, so its tasks use local files directly"
-    } else if batch.jobs.iter().any(|job| workdir(batch, job) != workdir(&larger, job)) {
+    } else if batch.jobs.iter().any(|job| workdir(batch, job) != workdir(&extended_batch, job)) {
         "the batch's tasks run in the 'workdir' of their host, and this host has none"
     } else if batch.jobs.iter().any(|job| job.has_venv) {
         "a Python environment (--venv) is installed only when a batch is started or resumed"
-    } else if !works.iter().all(|work| fits_in_message(work, host.setup.as_deref())) {
+    } else if !payloads.iter().all(|payload| fits_in_message(payload, host.setup.as_deref())) {
         "the environment variables and the host's setup command together exceed 1 MiB"
     } else {
         return Ok(());
     };
-    Err(Error::usage(problem)
+    Err(Error::usage(message)
         .with_hint("interrupt the batch, and run 'titan resume' with the hosts that it should use"))
 }
 
-/// Returns the directory, unless it is the current one.
-fn unless_current_dir(folder: &Path) -> Option<PathBuf> {
-    std::env::current_dir().map_or(true, |here| here != folder).then(|| folder.to_owned())
+/// Returns `dir`, or `None` if it is the current directory.
+fn unless_current_dir(dir: &Path) -> Option<PathBuf> {
+    std::env::current_dir().map_or(true, |current_dir| current_dir != dir).then(|| dir.to_owned())
 }

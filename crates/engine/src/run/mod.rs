@@ -1,12 +1,13 @@
-//! Restores a batch from its log and assembles what runs it.
+//! Restores a batch from its journal and sets up the components that run it.
 //!
-//! A new batch, `titan resume` and a newly elected leader all take the same path: [`Ready::new`] restores the tasks from
-//! the log, the manager commits a new epoch, and only then does the driver contact agents and adopt what they run.
+//! A new batch, `titan resume` and a newly elected leader all follow the same steps: [`PreparedBatch::new`] restores
+//! the tasks from the journal, the manager commits a new epoch, and only then does the driver connect to the agents and
+//! adopt their running attempts.
 //!
-//! - [`mod@hosts`]: the manager's settings and the task of each host.
-//! - [`jobs`]: checks before any job runs.
-//! - [`reopen`]: which finished tasks run again.
-//! - [`sinks`]: where results go.
+//! - [`mod@hosts`]: builds the manager's configuration and the supervisor of each host.
+//! - [`jobs`]: validates jobs before any of them runs.
+//! - [`reopen`]: decides which finished tasks run again.
+//! - [`sinks`]: creates the sinks that receive the results.
 
 mod hosts;
 mod jobs;
@@ -19,168 +20,190 @@ use std::time::Duration;
 
 use titan_config::Error;
 use titan_config::cluster::Scheduler;
-use titan_config::values::Warn;
-use titan_config::values::combine::Rows;
-use titan_config::values::split::Chunk;
-use titan_launch::{Direct, Transport};
-use titan_manager::journal::{Boot, Entry, JobName, Past};
-use titan_manager::{Config, End, Event, HostId, Manager, Record};
+use titan_config::values::WarningHandler;
+use titan_config::values::combine::ValueRows;
+use titan_config::values::split::InputChunk;
+use titan_launch::{DirectTransport, Transport};
+use titan_manager::journal::{BootId, JobName, JournalEntry, RecoveredState};
+use titan_manager::{FinishReason, HostId, Manager, ManagerConfig, ManagerEvent, ManagerRecord};
 use titan_project::commit::Committer;
-use titan_project::files::{Committed, InputError, OutputReport};
+use titan_project::files::{CommittedVersions, InputError, OutputReport};
 use titan_project::python;
-use titan_project::reuse::Reuse;
-use titan_project::snapshot::Snapshot;
+use titan_project::reuse::ReuseCache;
+use titan_project::snapshot::InputSnapshot;
 use titan_proto::id::{Epoch, JobId, TaskId};
-use titan_proto::message::Work;
-use titan_spec::batch::{Batch, Lists, Run, Values};
-use titan_spec::paths::path_of;
+use titan_proto::message::JobPayload;
+use titan_spec::batch::{Batch, JobValues, RunSpec, ValueLists};
+use titan_spec::paths::path_from_bytes;
 use titan_store::dir::BatchDir;
-use titan_store::ending::Endings;
-use titan_store::intake::Intake;
-use titan_store::request::{Call, Requester};
+use titan_store::request::{RequestEnvelope, RequestSender};
+use titan_store::saved_pipe::SavedPipe;
+use titan_store::shutdown::ShutdownReceiver;
 use titan_store::versions::VersionStore;
 use titan_store::{mailbox, now_ms, values};
 use tokio::sync::mpsc;
 
-use crate::driver::follower::{Downloaded, Follower};
-use crate::driver::recorder::Recorder;
-use crate::driver::staging::Staging;
-use crate::driver::updates::Services;
-use crate::driver::{Driver, Ended, Inputs, Jobs, MAX_HOST_EVENTS, Observer, Settings};
-use crate::sinks::deferred::NoReporter;
-use crate::sinks::outputs::Outputs;
-use crate::sinks::{Reporter, SinkThread};
-use crate::tasks::feed::{self, Fed, Remaining};
-use crate::tasks::parts::Asking;
-use crate::tasks::spec::{ReadyJob, ReadyTasks};
-use jobs::{check_jobs, plan_of};
+use crate::driver::batch_core::BatchCore;
+use crate::driver::follower::{DownloadEvent, JournalFollower};
+use crate::driver::service_updates::ServiceVersions;
+use crate::driver::staging::TaskStaging;
+use crate::driver::{BatchDriver, BatchObserver, DriverInputs, DriverJobs, DriverSettings, MAX_HOST_EVENTS, RunReport};
+use crate::sinks::deferred::NoopReporter;
+use crate::sinks::outputs::KernelOutputs;
+use crate::sinks::{ResultReporter, SinkThread};
+use crate::tasks::feed::{self, FeedEvent, ValueFeedSource};
+use crate::tasks::parts::PartReceiver;
+use crate::tasks::spec::{PreparedJob, PreparedTasks};
+use jobs::{check_jobs, compute_plan_hash};
 
-/// Time beyond SIGKILL to wait for the outcomes of tasks that were told to stop.
+/// How long after SIGKILL to wait for the outcomes of stopped tasks.
 const STOP_MARGIN: Duration = Duration::from_secs(1);
-/// Additional time for stopped tasks to send their checkpoints.
+/// Replaces [`STOP_MARGIN`] if stopped tasks need time to send their checkpoints.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(120);
-/// Maximum number of messages about new tasks that wait for the driver.
-const MAX_FED: usize = 256;
+/// Maximum number of feed events that are queued for the driver.
+const FEED_CHANNEL_CAPACITY: usize = 256;
 
-/// A run of a batch. It is boxed so that the driver is compiled once, not in each crate that starts it.
-pub type Running<'a> = Pin<Box<dyn Future<Output = Result<Ended, Error>> + 'a>>;
+/// The future that runs a batch. It is boxed so that the driver is compiled once, not in every crate that starts a
+/// batch.
+pub type BatchFuture<'a> = Pin<Box<dyn Future<Output = Result<RunReport, Error>> + 'a>>;
 
-/// What the process that runs a batch adds to it.
-pub struct Options {
+/// Settings that come from the process that runs a batch, not from the batch's specification.
+pub struct EngineOptions {
     pub transport: Arc<dyn Transport>,
-    /// True if failed tasks are retried.
+    /// Whether tasks that have already failed run again (`--retry-failed`).
     pub retries_failed: bool,
     /// Results of earlier batches that need not be computed again.
-    pub reuse: Reuse,
-    /// Values that a program supplies.
-    pub given: Option<Rows>,
-    /// Parts of kernel runs that a program requests. Such a batch has no other tasks.
-    pub asking: Option<Asking>,
-    /// Receives warnings about lists of values.
-    pub warn: Warn,
+    pub reuse: ReuseCache,
+    /// Task values that a program supplies through the Rust API.
+    pub dynamic_values: Option<ValueRows>,
+    /// Receives the kernel parts that a program requests. If set, the batch has no other tasks.
+    pub part_receiver: Option<PartReceiver>,
+    /// Receives warnings about value lists.
+    pub on_warning: WarningHandler,
 }
 
-impl Default for Options {
+impl Default for EngineOptions {
     fn default() -> Self {
         Self {
-            transport: Arc::new(Direct),
+            transport: Arc::new(DirectTransport),
             retries_failed: false,
-            reuse: Reuse::default(),
-            given: None,
-            asking: None,
-            warn: Arc::new(|_: &str| ()),
+            reuse: ReuseCache::default(),
+            dynamic_values: None,
+            part_receiver: None,
+            on_warning: Arc::new(|_: &str| ()),
         }
     }
 }
 
-/// A batch that is ready to run.
-pub struct Ready<'a> {
+/// A batch that has been restored from its journal and is ready to run.
+pub struct PreparedBatch<'a> {
     batch: &'a Batch,
     directory: &'a BatchDir,
     scheduler: Scheduler,
-    past: Past,
-    /// Names of all hosts that the batch has ever had. A host's ID is its position, even after a resume with other hosts.
-    hosts: Arc<[String]>,
-    jobs: Vec<ReadyJob>,
-    /// Sources of the jobs that grow.
-    sources: Vec<(JobId, Remaining)>,
-    /// Number of tasks, if it is known before they are read.
-    total: Option<u64>,
-    /// The shared inputs, or why they cannot be read. That fails only the tasks that need them.
-    snapshot: Result<Snapshot, Arc<InputError>>,
-    options: Options,
+    recovered: RecoveredState,
+    /// Names of all hosts that the batch has ever had. A host's ID is its index, even after a resume with other hosts.
+    host_names: Arc<[String]>,
+    jobs: Vec<PreparedJob>,
+    /// The value source of each job whose tasks are created while the batch runs.
+    value_sources: Vec<(JobId, ValueFeedSource)>,
+    /// Number of tasks that `value_sources` produce, if it is known in advance.
+    total_tasks: Option<u64>,
+    /// The shared inputs. An error fails only the tasks that need them.
+    snapshot: Result<InputSnapshot, Arc<InputError>>,
+    options: EngineOptions,
 }
 
-impl<'a> Ready<'a> {
-    /// Prepares a batch for a new manager. `past` is the state in its log.
-    pub fn new(batch: &'a Batch, directory: &'a BatchDir, mut past: Past, options: Options) -> Result<Self, Error> {
-        reopen::unfinished_work(batch, directory, &mut past, options.retries_failed);
-        let mut ready = Self::restore(batch, directory, past, options)?;
-        ready.snapshot = Snapshot::open(batch, directory.path()).map_err(Arc::new);
-        for (job, ready_job) in batch.jobs.iter().zip(&mut ready.jobs) {
-            if let (true, Work::Command(command)) = (job.has_venv, &mut ready_job.spec.work) {
-                command.venv = ready.snapshot.as_ref().map_err(Error::usage)?.venv;
+impl<'a> PreparedBatch<'a> {
+    /// Prepares a batch for a new manager, given the state recovered from its journal.
+    pub fn new(
+        batch: &'a Batch,
+        directory: &'a BatchDir,
+        mut recovered: RecoveredState,
+        options: EngineOptions,
+    ) -> Result<Self, Error> {
+        reopen::reopen_tasks_and_services(batch, directory, &mut recovered, options.retries_failed);
+        let mut prepared = Self::restore(batch, directory, recovered, options)?;
+        prepared.snapshot = InputSnapshot::open(batch, directory.path()).map_err(Arc::new);
+        for (job, prepared_job) in batch.jobs.iter().zip(&mut prepared.jobs) {
+            if let (true, JobPayload::Command(command)) = (job.has_venv, &mut prepared_job.spec.work) {
+                command.venv = prepared.snapshot.as_ref().map_err(Error::usage)?.venv_key;
             }
         }
         for (job, id) in batch.jobs.iter().zip((0..).map(JobId)) {
-            let (source, of_job) = match &job.values {
-                Values::Lists(lists) => ready.remaining(lists, id)?,
-                Values::Given => (ready.options.given.take().map_or(Remaining::Closed, Remaining::Rest), None),
-                Values::Array(_) | Values::OnHost(_) => continue,
+            let (source, job_task_count) = match &job.values {
+                JobValues::Lists(lists) => prepared.open_value_source(lists, id)?,
+                JobValues::Dynamic => (
+                    prepared.options.dynamic_values.take().map_or(ValueFeedSource::Closed, ValueFeedSource::Continued),
+                    None,
+                ),
+                JobValues::Array(_) | JobValues::OnHost(_) => continue,
             };
-            ready.sources.push((id, source));
-            ready.total = ready.total.zip(of_job).map(|(total, of_job)| total + of_job);
+            prepared.value_sources.push((id, source));
+            prepared.total_tasks =
+                prepared.total_tasks.zip(job_task_count).map(|(total, job_task_count)| total + job_task_count);
         }
-        Ok(ready)
+        Ok(prepared)
     }
 
-    /// Prepares a detached batch for [`Ready::download`]. All of its values are in the log.
-    pub fn for_download(batch: &'a Batch, directory: &'a BatchDir, mut past: Past) -> Result<Self, Error> {
-        reopen::stopped_tasks(directory, &mut past, false);
-        let mut ready = Self::restore(batch, directory, past, Options::default())?;
+    /// Prepares a detached batch for [`PreparedBatch::download`]. All of its values are already in the journal.
+    pub fn for_download(
+        batch: &'a Batch,
+        directory: &'a BatchDir,
+        mut recovered: RecoveredState,
+    ) -> Result<Self, Error> {
+        reopen::reopen_tasks(directory, &mut recovered, false);
+        let mut prepared = Self::restore(batch, directory, recovered, EngineOptions::default())?;
         for (job, id) in batch.jobs.iter().zip((0..).map(JobId)) {
-            if matches!(job.values, Values::Lists(_) | Values::Given) {
-                ready.sources.push((id, Remaining::Closed));
-                // Names that depend on the total must not differ from those of an attached run.
-                let is_known = matches!(&job.values, Values::Lists(lists) if !lists.is_read_slowly());
-                ready.total = ready.total.filter(|_| is_known).map(|total| total + ready.past.marks(id).len() as u64);
+            if matches!(job.values, JobValues::Lists(_) | JobValues::Dynamic) {
+                prepared.value_sources.push((id, ValueFeedSource::Closed));
+                // Names that are derived from the total must be the same as in an attached run.
+                let is_count_known = matches!(&job.values, JobValues::Lists(lists) if !lists.is_streamed());
+                prepared.total_tasks = prepared
+                    .total_tasks
+                    .filter(|_| is_count_known)
+                    .map(|total| total + prepared.recovered.fingerprints(id).len() as u64);
             }
         }
-        Ok(ready)
+        Ok(prepared)
     }
 
-    fn restore(batch: &'a Batch, directory: &'a BatchDir, past: Past, options: Options) -> Result<Self, Error> {
-        if past.boot != directory.boot() && directory.boot() != Boot::Replicated {
-            VersionStore::of_batch(directory.path()).remove_damaged();
+    fn restore(
+        batch: &'a Batch,
+        directory: &'a BatchDir,
+        recovered: RecoveredState,
+        options: EngineOptions,
+    ) -> Result<Self, Error> {
+        if recovered.boot != directory.boot() && directory.boot() != BootId::Replicated {
+            VersionStore::new(directory.path()).remove_corrupt();
         }
-        let mut hosts = past.hosts.clone();
+        let mut host_names = recovered.hosts.clone();
         for host in &batch.cluster.hosts {
-            if !hosts.contains(&host.name) {
-                hosts.push(host.name.clone());
+            if !host_names.contains(&host.name) {
+                host_names.push(host.name.clone());
             }
         }
-        let jobs = batch.jobs.iter().map(|job| ReadyJob::new(batch, job, directory.path()));
+        let jobs = batch.jobs.iter().map(|job| PreparedJob::new(batch, job, directory.path()));
         let mut jobs = jobs.collect::<Result<Vec<_>, _>>()?;
-        jobs.extend(options.asking.as_ref().map(|asking| asking.parts.job()));
+        jobs.extend(options.part_receiver.as_ref().map(|receiver| receiver.parts.prepare_job()));
         check_jobs(batch, &jobs)?;
-        let scheduler = batch.rules.over(&batch.cluster.scheduler);
+        let scheduler = batch.settings.apply_to(&batch.cluster.scheduler);
         Ok(Self {
             batch,
             directory,
             scheduler,
-            past,
-            hosts: hosts.into(),
+            recovered,
+            host_names: host_names.into(),
             jobs,
-            sources: Vec::new(),
-            total: Some(0),
-            snapshot: Ok(Snapshot::default()),
+            value_sources: Vec::new(),
+            total_tasks: Some(0),
+            snapshot: Ok(InputSnapshot::default()),
             options,
         })
     }
 
     /// Returns the names of all hosts that the batch has ever had.
-    pub fn hosts(&self) -> &Arc<[String]> {
-        &self.hosts
+    pub fn host_names(&self) -> &Arc<[String]> {
+        &self.host_names
     }
 
     pub fn batch(&self) -> &'a Batch {
@@ -191,29 +214,30 @@ impl<'a> Ready<'a> {
         self.directory
     }
 
-    pub fn jobs(&self) -> &[ReadyJob] {
+    pub fn jobs(&self) -> &[PreparedJob] {
         &self.jobs
     }
 
-    /// Returns the state that earlier managers have left in the log.
-    pub fn past(&self) -> &Past {
-        &self.past
+    /// Returns the state that earlier managers have recorded in the journal.
+    pub fn recovered(&self) -> &RecoveredState {
+        &self.recovered
     }
 
-    /// Returns the number of tasks that are made of lists, if it is known before they are read.
-    pub fn total(&self) -> Option<u64> {
-        self.total
+    /// Returns the number of tasks that the value lists produce, if it is known in advance.
+    pub fn total_tasks(&self) -> Option<u64> {
+        self.total_tasks
     }
 
-    /// Returns true if no manager has worked on the batch before.
+    /// Returns true if no manager has run the batch before.
     pub fn is_new(&self) -> bool {
-        self.past.epoch == Epoch::default()
+        self.recovered.epoch == Epoch::default()
     }
 
-    /// Installs the batch's Python environment on all hosts that lack it. Both functions receive messages for the user.
-    pub async fn install_venv(&self, progress: &dyn Fn(&str), warn: &dyn Fn(&str)) -> Result<(), Error> {
-        match self.snapshot.as_ref().ok().and_then(|snapshot| snapshot.venv) {
-            Some(key) => python::install(self.batch, key, self.directory, progress, warn).await,
+    /// Installs the batch's Python environment on all hosts that do not have it yet. The callbacks receive messages for
+    /// the user.
+    pub async fn install_venv(&self, on_progress: &dyn Fn(&str), on_warning: &dyn Fn(&str)) -> Result<(), Error> {
+        match self.snapshot.as_ref().ok().and_then(|snapshot| snapshot.venv_key) {
+            Some(venv_key) => python::install(self.batch, venv_key, self.directory, on_progress, on_warning).await,
             None => Ok(()),
         }
     }
@@ -221,180 +245,204 @@ impl<'a> Ready<'a> {
     /// Runs the batch in this process and delivers its results. Requests arrive through the directory's mailbox.
     pub fn run<'f>(
         self,
-        observer: &'f mut dyn Observer,
-        reporter: Box<dyn Reporter>,
-        endings: &'f mut Endings,
-    ) -> Running<'f>
+        observer: &'f mut dyn BatchObserver,
+        reporter: Box<dyn ResultReporter>,
+        shutdown: &'f mut ShutdownReceiver,
+    ) -> BatchFuture<'f>
     where
         'a: 'f,
     {
         Box::pin(async move {
             let directory = self.directory;
             let committer = self.local_committer();
-            let (sink, outputs) = self.delivering_sinks(&committer, reporter)?;
-            let (requester, requests) = Requester::channel();
-            let run = self.drive(observer, sink, committer.committed.clone(), requests, endings);
-            let ended = mailbox::serve_during(directory.path(), requester, run).await?;
-            Ok(commit_outputs(ended, outputs, &committer))
+            let (sink, outputs) = self.start_delivering_sinks(&committer, reporter)?;
+            let (request_sender, requests) = RequestSender::channel();
+            let batch_future = self.drive(observer, sink, committer.versions.clone(), requests, shutdown);
+            let report = mailbox::serve_during(directory.path(), request_sender, batch_future).await?;
+            Ok(commit_outputs(report, outputs, &committer))
         })
     }
 
-    /// Runs the batch as the leader of its replicas. Results stay in the log.
-    pub fn lead<'f>(self, observer: &'f mut dyn Observer, requests: mpsc::Receiver<Call>) -> Running<'f>
+    /// Runs a detached batch on the leader of its manager replicas. Results stay in the replicated log.
+    pub fn run_as_leader<'f>(
+        self,
+        observer: &'f mut dyn BatchObserver,
+        requests: mpsc::Receiver<RequestEnvelope>,
+    ) -> BatchFuture<'f>
     where
         'a: 'f,
     {
         Box::pin(async move {
-            let committer = self.committer(None);
-            let sink = SinkThread::start(self.deferred_sinks(&committer)?, Box::new(NoReporter), None, self.directory)?;
-            self.drive(observer, sink, committer.committed.clone(), requests, &mut Endings::channel().1).await
+            let committer = self.create_committer(None);
+            let sink = SinkThread::start(
+                self.create_deferred_sinks(&committer)?,
+                Box::new(NoopReporter),
+                None,
+                self.directory,
+            )?;
+            self.drive(observer, sink, committer.versions.clone(), requests, &mut ShutdownReceiver::channel().1).await
         })
     }
 
     /// Delivers the results of a detached batch as they are downloaded.
     pub fn download<'f>(
         mut self,
-        observer: &'f mut dyn Observer,
-        reporter: Box<dyn Reporter>,
-        download: mpsc::Receiver<Downloaded>,
-        endings: &'f mut Endings,
-    ) -> Running<'f>
+        observer: &'f mut dyn BatchObserver,
+        reporter: Box<dyn ResultReporter>,
+        downloads: mpsc::Receiver<DownloadEvent>,
+        shutdown: &'f mut ShutdownReceiver,
+    ) -> BatchFuture<'f>
     where
         'a: 'f,
     {
         Box::pin(async move {
             let committer = self.local_committer();
-            let (mut sink, outputs) = self.delivering_sinks(&committer, reporter)?;
+            let (mut sink, outputs) = self.start_delivering_sinks(&committer, reporter)?;
             self.restore_tasks();
-            self.past.open_attempts().for_each(|(attempt, task)| sink.begun(attempt, task));
-            let config = Config { follows: true, ..self.manager_config() };
-            let sources = self.jobs.iter().map(|job| job.tasks.for_driver()).collect();
-            let manager = Manager::resumed(config, self.past);
-            let recorder = Recorder::new(manager, &self.hosts, self.directory, sink, observer);
-            let mut setup: Vec<Event> =
-                (0..self.hosts.len() as u32).map(|id| Event::HostStarting { host: HostId(id) }).collect();
-            setup.push(Event::Submit(self.jobs.into_iter().map(|job| job.spec).collect()));
-            setup.extend(self.sources.iter().map(|(job, _)| Event::Close { job: *job }));
-            let follower = Follower::new(recorder, sources, committer.committed.clone());
-            let ended = follower.run(setup, download, endings).await;
-            Ok(commit_outputs(ended, outputs, &committer))
+            self.recovered.unfinished_attempts().for_each(|(attempt, task)| sink.on_attempt_started(attempt, task));
+            let config = ManagerConfig { is_follower: true, ..self.manager_config() };
+            let job_tasks = self.jobs.iter().map(|job| job.tasks.to_job_tasks()).collect();
+            let manager = Manager::resumed(config, self.recovered);
+            let batch_core = BatchCore::new(manager, &self.host_names, self.directory, sink, observer);
+            let mut initial_events: Vec<ManagerEvent> =
+                (0..self.host_names.len() as u32).map(|id| ManagerEvent::HostStarting { host: HostId(id) }).collect();
+            initial_events.push(ManagerEvent::Submit(self.jobs.into_iter().map(|job| job.spec).collect()));
+            initial_events.extend(self.value_sources.iter().map(|(job, _)| ManagerEvent::Close { job: *job }));
+            let follower = JournalFollower::new(batch_core, job_tasks, committer.versions.clone());
+            let report = follower.run(initial_events, downloads, shutdown).await;
+            Ok(commit_outputs(report, outputs, &committer))
         })
     }
 
-    /// Reads all remaining values into the log, so that a manager on another machine can run the batch.
-    pub async fn complete_log(mut self) -> Result<(), Error> {
-        self.begin().await?;
+    /// Reads all remaining values into the journal, so that a manager on another machine can run the batch.
+    pub async fn journal_remaining_values(mut self) -> Result<(), Error> {
+        self.start_epoch().await?;
         let journal = self.directory.journal();
-        for (job, source) in self.sources {
-            let mut tasks = self.past.taken(job);
-            for values in source.after(self.past.marks(job))? {
+        for (job, source) in self.value_sources {
+            let mut task_count = self.recovered.value_count(job);
+            for values in source.skip_journaled(self.recovered.fingerprints(job))? {
                 let values = values?;
-                feed::check(tasks, &values)?;
-                journal.append([Entry::Taken { task: TaskId { job, index: tasks }, values }], None);
-                tasks += 1;
+                feed::check_task(task_count, &values)?;
+                journal.append([JournalEntry::ValuesRead { task: TaskId { job, index: task_count }, values }], None);
+                task_count += 1;
             }
-            let records = [Record::Grown { job, tasks }, Record::Closed { job }];
-            journal.append(records.map(|record| Entry::Manager { record, at_ms: now_ms() }), None);
+            let records = [ManagerRecord::JobGrown { job, task_count }, ManagerRecord::JobClosed { job }];
+            journal.append(records.map(|record| JournalEntry::Manager { record, at_ms: now_ms() }), None);
         }
         Ok(journal.commit().await?)
     }
 
     fn job_names(&self) -> Vec<JobName> {
-        self.jobs.iter().map(|job| JobName { name: job.spec.name.clone(), group: job.spec.group }).collect()
+        self.jobs.iter().map(|job| JobName { name: job.spec.name.clone(), group_size: job.spec.group_size }).collect()
     }
 
     fn restore_tasks(&mut self) {
-        for (job, _) in &self.sources {
-            if let ReadyJob { spec, tasks: ReadyTasks::Command(tasks) } = &mut self.jobs[job.0 as usize] {
-                spec.tasks = feed::restore(*job, tasks, &mut self.past);
+        for (job, _) in &self.value_sources {
+            if let PreparedJob { spec, tasks: PreparedTasks::Command(tasks) } = &mut self.jobs[job.0 as usize] {
+                spec.task_count = feed::restore_tasks(*job, tasks, &mut self.recovered);
             }
         }
     }
 
-    /// Returns the channel on which new tasks arrive.
-    fn start_feeds(&mut self) -> Result<mpsc::Receiver<Fed>, Error> {
-        let (sender, fed) = mpsc::channel(MAX_FED);
-        for (job, source) in std::mem::take(&mut self.sources) {
-            if let ReadyTasks::Command(tasks) = &self.jobs[job.0 as usize].tasks {
-                let marks = self.past.marks(job).to_vec();
-                feed::start(job, Arc::clone(tasks), source, marks, self.directory, sender.clone())?;
+    /// Starts the threads that read values, and returns the channel on which they report new tasks.
+    fn start_feeds(&mut self) -> Result<mpsc::Receiver<FeedEvent>, Error> {
+        let (sender, feed_events) = mpsc::channel(FEED_CHANNEL_CAPACITY);
+        for (job, source) in std::mem::take(&mut self.value_sources) {
+            if let PreparedTasks::Command(tasks) = &self.jobs[job.0 as usize].tasks {
+                let fingerprints = self.recovered.fingerprints(job).to_vec();
+                feed::spawn(job, Arc::clone(tasks), source, fingerprints, self.directory, sender.clone())?;
             }
         }
-        Ok(self.options.asking.take().map_or(fed, |asking| asking.fed))
+        Ok(self.options.part_receiver.take().map_or(feed_events, |receiver| receiver.events))
     }
 
-    /// Commits a new epoch, before anything else happens.
-    async fn begin(&mut self) -> Result<(), Error> {
-        let plan = plan_of(self.jobs.iter().map(|job| &job.spec));
-        if self.past.plan().is_some_and(|before| before != plan) {
-            let problem = format!("cannot resume batch {}: the task list has changed", self.directory.id());
-            let remedy =
-                "start a new batch, because either the titan binary or a file that the batch reads has changed";
-            return Err(Error::usage(problem).with_hint(remedy));
+    /// Commits a new epoch. This must happen before the manager takes any other action.
+    async fn start_epoch(&mut self) -> Result<(), Error> {
+        let plan_hash = compute_plan_hash(self.jobs.iter().map(|job| &job.spec));
+        if self.recovered.plan_hash().is_some_and(|previous_hash| previous_hash != plan_hash) {
+            let message = format!("cannot resume batch {}: the task list has changed", self.directory.id());
+            let hint = "start a new batch, because either the titan binary or a file that the batch reads has changed";
+            return Err(Error::usage(message).with_hint(hint));
         }
-        let previous = self.past.epoch;
-        let began = Entry::Began {
-            epoch: Epoch(previous.0 + 1),
+        let previous_epoch = self.recovered.epoch;
+        let start_entry = JournalEntry::ManagerStarted {
+            epoch: Epoch(previous_epoch.0 + 1),
             boot: self.directory.boot(),
-            hosts: self.hosts.to_vec(),
+            hosts: self.host_names.to_vec(),
             jobs: self.job_names(),
-            plan,
+            plan_hash,
             retries_failed: self.options.retries_failed,
             at_ms: now_ms(),
         };
-        if self.past.downloaded != (0, 0) {
-            // Another handover starts a new replicated log.
-            self.directory.journal().append([Entry::Downloaded { from: 0, until: 0 }], None);
+        if self.recovered.download_positions != (0, 0) {
+            // Reset the download positions, because the next handover starts a new replicated log.
+            self.directory
+                .journal()
+                .append([JournalEntry::Downloaded { results_position: 0, entries_position: 0 }], None);
         }
-        self.directory.begin(began.clone()).await?;
-        tracing::info!(batch = %self.directory.id(), epoch = previous.0 + 1, "the manager has started");
-        self.past.add(began, true);
-        self.past.epoch = previous;
+        self.directory.record_start(start_entry.clone()).await?;
+        tracing::info!(batch = %self.directory.id(), epoch = previous_epoch.0 + 1, "the manager has started");
+        self.recovered.add(start_entry, true);
+        self.recovered.epoch = previous_epoch;
         Ok(())
     }
 
     async fn drive(
         mut self,
-        observer: &mut dyn Observer,
+        observer: &mut dyn BatchObserver,
         sink: SinkThread,
-        committed: Committed,
-        requests: mpsc::Receiver<Call>,
-        endings: &mut Endings,
-    ) -> Result<Ended, Error> {
+        committed_versions: CommittedVersions,
+        requests: mpsc::Receiver<RequestEnvelope>,
+        shutdown: &mut ShutdownReceiver,
+    ) -> Result<RunReport, Error> {
         self.restore_tasks();
-        self.begin().await?;
+        self.start_epoch().await?;
         let live_backlog = sink.live_backlog();
-        let fed = self.start_feeds()?;
-        let (specs, sources): (Vec<_>, Vec<_>) =
-            self.jobs.iter().map(|job| (job.spec.clone(), job.tasks.for_driver())).unzip();
-        let services = Services::restore(self.batch, self.directory, &self.past, &sources);
-        let identifies = specs.iter().zip(&sources).any(|(spec, tasks)| spec.tasks > 0 && tasks.identity(0).is_some());
+        let feed_events = self.start_feeds()?;
+        let (specs, job_tasks): (Vec<_>, Vec<_>) =
+            self.jobs.iter().map(|job| (job.spec.clone(), job.tasks.to_job_tasks())).unzip();
+        let services = ServiceVersions::restore(self.batch, self.directory, &self.recovered, &job_tasks);
+        let has_task_identities =
+            specs.iter().zip(&job_tasks).any(|(spec, tasks)| spec.task_count > 0 && tasks.identity(0).is_some());
         self.snapshot.iter_mut().for_each(|snapshot| snapshot.identify_environment(self.batch, self.directory.path()));
         self.options.reuse.start(self.batch, self.directory.path(), self.snapshot.as_mut().ok());
-        let snapshot = std::mem::replace(&mut self.snapshot, Ok(Snapshot::default()));
-        let staging = Staging::new(self.batch.root.clone(), self.directory, snapshot, committed, identifies);
+        let snapshot = std::mem::replace(&mut self.snapshot, Ok(InputSnapshot::default()));
+        let staging = TaskStaging::new(
+            self.batch.root.clone(),
+            self.directory,
+            snapshot,
+            committed_versions,
+            has_task_identities,
+        );
         let checkpoints = staging.checkpoints().clone();
         let config = self.manager_config();
-        let is_cancelled = self.past.is_cancel_requested;
-        let added = self.past.added_hosts.iter().map(|host| host.request).collect();
-        let warnings = std::mem::take(&mut self.past.warnings);
-        let manager = Manager::resumed(config.clone(), std::mem::take(&mut self.past));
-        let recorder = Recorder::new(manager, &self.hosts, self.directory, sink, observer);
-        let (host_events, events) = mpsc::channel(MAX_HOST_EVENTS);
-        let hosts = self.host_tasks(recorder.clock(), live_backlog, &config, checkpoints, host_events, added)?;
-        let settings = Settings {
-            tick: self.scheduler.tick,
+        let is_cancelled = self.recovered.is_cancel_requested;
+        let added_host_requests = self.recovered.added_hosts.iter().map(|host| host.request).collect();
+        let warnings = std::mem::take(&mut self.recovered.warnings);
+        let manager = Manager::resumed(config.clone(), std::mem::take(&mut self.recovered));
+        let batch_core = BatchCore::new(manager, &self.host_names, self.directory, sink, observer);
+        let (host_event_sender, host_events) = mpsc::channel(MAX_HOST_EVENTS);
+        let hosts = self.create_host_supervisors(
+            batch_core.clock(),
+            live_backlog,
+            &config,
+            checkpoints,
+            host_event_sender,
+            added_host_requests,
+        )?;
+        let settings = DriverSettings {
+            tick_interval: self.scheduler.tick,
             stop_timeout: self.stop_timeout(),
-            has_single_output: self.batch.jobs.iter().any(|job| matches!(job.run, Run::Kernel(_))),
+            has_single_output: self.batch.jobs.iter().any(|job| matches!(job.run, RunSpec::Kernel(_))),
             has_checkpoints: self.batch.has_checkpoints(),
-            keeps_order: self.batch.printing.tasks.keeps_order(),
+            keeps_order: self.batch.output.mode.keeps_order(),
             reuse: self.options.reuse,
         };
         drop(self.jobs);
-        let jobs = Jobs { sources, staging, services };
-        let inputs = Inputs { hosts: events, fed, requests };
-        Ok(Driver::new(recorder, self.directory, settings, jobs, hosts, inputs, warnings)
-            .run(specs, is_cancelled, endings)
+        let jobs = DriverJobs { job_tasks, staging, services };
+        let inputs = DriverInputs { host_events, feed_events, requests };
+        Ok(BatchDriver::new(batch_core, self.directory, settings, jobs, hosts, inputs, warnings)
+            .run(specs, is_cancelled, shutdown)
             .await)
     }
 
@@ -402,54 +450,70 @@ impl<'a> Ready<'a> {
     fn stop_timeout(&self) -> Duration {
         let services = self.batch.jobs.iter().filter_map(|job| job.service.as_ref());
         let margin = if self.batch.has_checkpoints() { CHECKPOINT_TIMEOUT } else { STOP_MARGIN };
-        self.batch.rules.kill_after + margin + services.map(|service| service.stop_within).sum::<Duration>()
+        self.batch.settings.kill_after + margin + services.map(|service| service.stop_timeout).sum::<Duration>()
     }
 
-    /// Opens the lists of a job, unless the log has all values. Also returns the number of tasks, if it is known.
-    fn remaining(&self, lists: &Lists, job: JobId) -> Result<(Remaining, Option<u64>), Error> {
-        let is_closed = self.past.is_closed(job) && !Intake::is_part(self.directory.path());
+    /// Opens the value lists of a job, unless all values are in the journal. Also returns the number of tasks, if it is
+    /// known.
+    fn open_value_source(&self, lists: &ValueLists, job: JobId) -> Result<(ValueFeedSource, Option<u64>), Error> {
+        let is_closed = self.recovered.is_closed(job) && !SavedPipe::is_incomplete(self.directory.path());
         jobs::check_split_file(self.batch, job)?;
-        if is_closed && lists.is_read_slowly() {
-            return Ok((Remaining::Closed, None));
+        if is_closed && lists.is_streamed() {
+            return Ok((ValueFeedSource::Closed, None));
         }
-        if lists.splitting.is_some() {
-            let last = self.past.last_values(job).and_then(Chunk::from_values);
-            let intake = self.directory.intake();
-            let unfinished = self.past.unfinished_values(job).filter_map(Chunk::from_values);
-            if let Some(intake) = intake {
-                intake.restore_chunks(last.as_ref(), unfinished);
+        if lists.split_rules.is_some() {
+            let last_chunk = self.recovered.last_values(job).and_then(InputChunk::from_values);
+            let saved_pipe = self.directory.saved_pipe();
+            let unfinished_chunks = self.recovered.unfinished_values(job).filter_map(InputChunk::from_values);
+            if let Some(saved_pipe) = saved_pipe {
+                saved_pipe.restore_chunks(last_chunk.as_ref(), unfinished_chunks);
             }
-            return Ok((Remaining::Rest(values::chunks(lists, &self.batch.folder, intake, last)?), None));
+            return Ok((
+                ValueFeedSource::Continued(values::read_chunks(
+                    lists,
+                    &self.batch.working_dir,
+                    saved_pipe,
+                    last_chunk,
+                )?),
+                None,
+            ));
         }
-        let tasks = values::open(lists, &self.batch.folder, self.directory.intake(), &self.options.warn)?;
-        match tasks.problem {
+        let task_list =
+            values::open(lists, &self.batch.working_dir, self.directory.saved_pipe(), &self.options.on_warning)?;
+        match task_list.early_error {
             Some(error) => Err(error.into()),
-            None if is_closed => Ok((Remaining::Closed, tasks.total)),
-            None => Ok((Remaining::Whole(tasks.values), tasks.total)),
+            None if is_closed => Ok((ValueFeedSource::Closed, task_list.task_count)),
+            None => Ok((ValueFeedSource::FromStart(task_list.values), task_list.task_count)),
         }
     }
 }
 
-/// Commits a kernel's outputs if the batch ran to completion, and adds the outputs of all tasks to the outcome.
-fn commit_outputs(mut ended: Ended, outputs: Option<Outputs>, committer: &Committer) -> Ended {
-    let done = ended.verdict.filter(|it| it.end == End::Done && ended.written.is_some() && ended.ending.is_none());
-    match (done, outputs) {
-        (Some(verdict), Some(outputs)) => {
+/// Commits a kernel's outputs if the batch ran to completion, and adds the outputs of all tasks to the report.
+fn commit_outputs(mut report: RunReport, outputs: Option<KernelOutputs>, committer: &Committer) -> RunReport {
+    let completion = report.completion.filter(|completion| {
+        completion.reason == FinishReason::Done && report.sink_reports.is_some() && report.shutdown_reason.is_none()
+    });
+    match (completion, outputs) {
+        (Some(completion), Some(outputs)) => {
             let task = TaskId { job: JobId(0), index: 0 };
-            ended.files = outputs.finish(0).and_then(|changes| committer.commit(task, changes)).map(|commit| {
-                // Only a retry has to recognize the incomplete output as its own.
-                if verdict.failed + verdict.cancelled > 0 {
-                    committer.record(task, &commit);
+            report.output_files = outputs.finish(0).and_then(|changes| committer.commit(task, changes)).map(|commit| {
+                // Journal the commit only if the output is incomplete: a retry must then recognize the file as this
+                // batch's own.
+                if completion.failed + completion.cancelled > 0 {
+                    committer.publish_and_journal(task, &commit);
                 } else {
                     committer.publish(task, &commit);
                 }
-                commit.files.iter().map(|file| path_of(&file.path).to_owned()).collect()
+                commit.files.iter().map(|file| path_from_bytes(&file.path).to_owned()).collect()
             });
         }
-        (Some(_), None) => ended.files = Ok(committer.committed.lock().files()),
+        (Some(_), None) => report.output_files = Ok(committer.versions.lock().files()),
         (None, _) => {}
     }
-    ended.report =
-        OutputReport::new(&committer.committed.lock(), &committer.project.root, done.is_some() && ended.files.is_ok());
-    ended
+    report.output_report = OutputReport::new(
+        &committer.versions.lock(),
+        &committer.project.root,
+        completion.is_some() && report.output_files.is_ok(),
+    );
+    report
 }

@@ -1,139 +1,163 @@
-//! Chooses the sinks of a batch: those that deliver results, or those that leave them in the replicated log.
+//! Creates the sinks of a batch, which either deliver results or leave them in the replicated log.
 
 use std::io;
 use std::sync::Arc;
 
-use titan_project::commit::{Committer, Project};
-use titan_project::files::Committed;
+use titan_project::commit::{Committer, ProjectContext};
+use titan_project::files::CommittedVersions;
 use titan_proto::id::JobId;
-use titan_spec::batch::Run;
-use titan_spec::batch::job::{Target, task_order};
-use titan_store::detached::Detached;
+use titan_spec::batch::RunSpec;
+use titan_spec::batch::job::{OutputTarget, task_order};
+use titan_store::detached::DetachRecord;
 
-use super::Ready;
-use crate::sinks::command::{CommandSink, Outlet};
-use crate::sinks::deferred::Deferred;
+use super::PreparedBatch;
+use crate::sinks::command::{CommandSink, SinkContext};
+use crate::sinks::deferred::DeferredSink;
 use crate::sinks::kernel::KernelSink;
-use crate::sinks::outputs::Outputs;
+use crate::sinks::kernel_array::KernelArraySink;
+use crate::sinks::outputs::KernelOutputs;
 use crate::sinks::parts::PartsSink;
-use crate::sinks::print::{Console, Printer};
-use crate::sinks::retryable::Retryable;
-use crate::sinks::runs::RunsSink;
-use crate::sinks::{JobSink, Reporter, SinkThread};
-use crate::tasks::spec::ReadyTasks;
+use crate::sinks::print::{Console, OutputPrinter};
+use crate::sinks::retryable::RetryableValues;
+use crate::sinks::{JobSink, ResultReporter, SinkThread};
+use crate::tasks::spec::PreparedTasks;
 
-impl Ready<'_> {
-    /// Returns the committer for the user's own project, where edits since the start of the batch are protected.
+impl PreparedBatch<'_> {
+    /// Returns the committer for the user's local project. It protects edits that were made after the batch started.
     pub(super) fn local_committer(&self) -> Arc<Committer> {
-        self.committer(self.directory.stored().heading.map(|heading| heading.began_ms))
+        self.create_committer(self.directory.to_stored().header.map(|header| header.started_at_ms))
     }
 
-    pub(super) fn committer(&self, began_ms: Option<u64>) -> Arc<Committer> {
+    pub(super) fn create_committer(&self, started_at_ms: Option<u64>) -> Arc<Committer> {
         let job_names = self.job_names();
-        let feeding = self.batch.jobs_feeding_others();
-        let order = task_order(self.batch.jobs.iter().zip(job_names.iter().map(|job| job.group)));
-        let extends_snapshot = began_ms.is_some() && self.batch.has_inheriting_jobs();
-        let is_download = began_ms.is_some() && Detached::of(self.directory.path()).is_some();
-        let project =
-            Project { root: self.batch.root.clone(), began_ms, job_names, feeding, extends_snapshot, is_download };
-        Arc::new(Committer::new(project, Committed::restore(order, &self.past), self.directory))
+        let jobs_with_successors = self.batch.jobs_with_consumed_outputs();
+        let order = task_order(self.batch.jobs.iter().zip(job_names.iter().map(|job| job.group_size)));
+        let extends_snapshot = started_at_ms.is_some() && self.batch.has_downstream_shared_inputs();
+        let is_download = started_at_ms.is_some() && DetachRecord::read(self.directory.path()).is_some();
+        let project = ProjectContext {
+            root: self.batch.root.clone(),
+            started_ms: started_at_ms,
+            job_names,
+            jobs_with_successors,
+            extends_snapshot,
+            is_download,
+        };
+        Arc::new(Committer::new(project, CommittedVersions::restore(order, &self.recovered), self.directory))
     }
 
-    /// Starts the sinks that deliver all results. Also returns the outputs of a kernel that all tasks compute together.
-    pub(super) fn delivering_sinks(
+    /// Starts the sinks that deliver all results. For a single kernel run, also returns the outputs that its tasks
+    /// write together.
+    pub(super) fn start_delivering_sinks(
         &self,
         committer: &Arc<Committer>,
-        mut reporter: Box<dyn Reporter>,
-    ) -> io::Result<(SinkThread, Option<Outputs>)> {
-        let outputs = self.outputs(&*reporter)?;
-        let outlet = self.outlet(committer);
-        let sinks = self.job_ids().map(|job| self.sink(job, &outlet, outputs.as_ref())).collect::<io::Result<_>>()?;
-        let printer =
-            reporter.console().map(|(console, limits)| self.printer(console).map(|printer| (printer, limits)));
+        mut reporter: Box<dyn ResultReporter>,
+    ) -> io::Result<(SinkThread, Option<KernelOutputs>)> {
+        let outputs = self.create_kernel_outputs(&*reporter)?;
+        let context = self.sink_context(committer);
+        let sinks =
+            self.job_ids().map(|job| self.create_sink(job, &context, outputs.as_ref())).collect::<io::Result<_>>()?;
+        let printer = reporter
+            .take_console()
+            .map(|(console, limits)| self.open_printer(console).map(|printer| (printer, limits)));
         Ok((SinkThread::start(sinks, reporter, printer.transpose()?, self.directory)?, outputs))
     }
 
-    fn printer(&self, console: Box<dyn Console>) -> io::Result<Printer> {
-        let past = &self.past;
-        let output = &self.batch.printing.tasks;
-        let is_result = |task, attempt| {
-            past.superseded.get(&task).is_some_and(|end| end.attempt == attempt)
-                || (past.has_ended(task)
-                    && past.holders().find(|holder| holder.0 == task).map(|holder| holder.1) == attempt)
+    fn open_printer(&self, console: Box<dyn Console>) -> io::Result<OutputPrinter> {
+        let recovered = &self.recovered;
+        let output_mode = &self.batch.output.mode;
+        let is_final_attempt = |task, attempt| {
+            recovered.superseded_failures.get(&task).is_some_and(|outcome| outcome.attempt == attempt)
+                || (recovered.has_finished(task)
+                    && recovered.result_attempts().find(|entry| entry.0 == task).map(|entry| entry.1) == attempt)
         };
-        let is_unreported = |(task, attempt)| !past.is_told(task) && (output.is_live() || is_result(task, attempt));
-        Printer::open(console, output.clone(), self.directory.path(), self.directory.spool(), &is_unreported)
+        let is_unreported = |(task, attempt)| {
+            !recovered.is_reported(task) && (output_mode.is_live() || is_final_attempt(task, attempt))
+        };
+        OutputPrinter::open(console, output_mode.clone(), self.directory.path(), self.directory.spool(), &is_unreported)
     }
 
-    /// Returns sinks that write only the files which later jobs need.
-    pub(super) fn deferred_sinks(&self, committer: &Arc<Committer>) -> io::Result<Vec<Box<dyn JobSink>>> {
-        let outlet = self.outlet(committer);
+    /// Creates sinks that write only the output files that later jobs need.
+    pub(super) fn create_deferred_sinks(&self, committer: &Arc<Committer>) -> io::Result<Vec<Box<dyn JobSink>>> {
+        let context = self.sink_context(committer);
         let spool = self.directory.spool();
-        let feeding = &committer.project.feeding;
-        if !feeding.is_empty() {
+        let jobs_with_successors = &committer.project.jobs_with_successors;
+        if !jobs_with_successors.is_empty() {
             // The leader's copy of the project exists only if inputs were uploaded.
             std::fs::create_dir_all(&self.batch.root)?;
         }
-        let mut outputs = Vec::new();
+        let mut file_sinks = Vec::new();
         for job in self.job_ids() {
-            outputs.push(feeding.contains(&job).then(|| self.sink(job, &outlet, None)).transpose()?);
+            file_sinks
+                .push(jobs_with_successors.contains(&job).then(|| self.create_sink(job, &context, None)).transpose()?);
         }
-        // An earlier leader wrote these files on its own host.
-        for task in self.past.completed().filter(|task| feeding.contains(&task.job) && spool.has(*task)) {
-            outputs[task.job.0 as usize].as_mut().map_or(Ok(()), |sink| sink.commit(task).map(drop))?;
+        // An earlier leader committed these files on its own host, so commit them again on this one.
+        for task in self
+            .recovered
+            .unreported_completions()
+            .filter(|task| jobs_with_successors.contains(&task.job) && spool.has_result(*task))
+        {
+            file_sinks[task.job.0 as usize].as_mut().map_or(Ok(()), |sink| sink.commit(task).map(drop))?;
         }
-        let deferred = |(outputs, job): (_, JobId)| {
-            let ready = &self.jobs[job.0 as usize];
-            let retryable = Retryable::new(ready.tasks.for_driver(), job, &self.past);
-            Box::new(Deferred {
-                outputs,
-                committed: committer.committed.clone(),
+        let new_deferred_sink = |(file_sink, job): (_, JobId)| {
+            let prepared = &self.jobs[job.0 as usize];
+            let retryable = RetryableValues::new(prepared.tasks.to_job_tasks(), job, &self.recovered);
+            Box::new(DeferredSink {
+                file_sink,
+                committed_versions: committer.versions.clone(),
                 spool: spool.clone(),
                 retryable,
-                group: ready.spec.group,
-                ended_in_group: Default::default(),
+                group_size: prepared.spec.group_size,
+                finished_per_group: Default::default(),
             }) as _
         };
-        Ok(outputs.into_iter().zip(self.job_ids()).map(deferred).collect())
+        Ok(file_sinks.into_iter().zip(self.job_ids()).map(new_deferred_sink).collect())
     }
 
     fn job_ids(&self) -> impl Iterator<Item = JobId> {
         (0..self.jobs.len() as u32).map(JobId)
     }
 
-    fn outputs(&self, reporter: &dyn Reporter) -> io::Result<Option<Outputs>> {
-        let run = self.batch.jobs.iter().find_map(|job| if let Run::Kernel(run) = &job.run { Some(run) } else { None });
+    fn create_kernel_outputs(&self, reporter: &dyn ResultReporter) -> io::Result<Option<KernelOutputs>> {
+        let run =
+            self.batch.jobs.iter().find_map(|job| if let RunSpec::Kernel(run) = &job.run { Some(run) } else { None });
         let Some(run) = run else { return Ok(None) };
-        let has_stdout = run.outputs.values().any(|target| *target == Target::Stdout);
+        let has_stdout = run.outputs.values().any(|target| *target == OutputTarget::Stdout);
         let stdout = if has_stdout { Some(reporter.stdout()?) } else { None };
-        let batch = self.directory.id().to_string();
+        let batch_id = self.directory.id().to_string();
         let targets = run.outputs.clone();
-        let folder = self.batch.folder.clone();
-        Ok(Some(Outputs::new(targets, folder, batch, self.directory.temporaries(), stdout)))
+        let working_dir = self.batch.working_dir.clone();
+        Ok(Some(KernelOutputs::new(targets, working_dir, batch_id, self.directory.temp_files(), stdout)))
     }
 
-    fn outlet(&self, committer: &Arc<Committer>) -> Outlet<'_> {
-        Outlet {
-            hosts: &self.hosts,
+    fn sink_context(&self, committer: &Arc<Committer>) -> SinkContext<'_> {
+        SinkContext {
+            host_names: &self.host_names,
             directory: self.directory,
-            past: &self.past,
-            keeps_order: self.batch.printing.tasks.keeps_order(),
+            recovered: &self.recovered,
+            keeps_order: self.batch.output.mode.keeps_order(),
             reuse: self.options.reuse.clone(),
             committer: Arc::clone(committer),
         }
     }
 
-    fn sink(&self, job: JobId, outlet: &Outlet<'_>, outputs: Option<&Outputs>) -> io::Result<Box<dyn JobSink>> {
+    fn create_sink(
+        &self,
+        job: JobId,
+        context: &SinkContext<'_>,
+        outputs: Option<&KernelOutputs>,
+    ) -> io::Result<Box<dyn JobSink>> {
         let spool = self.directory.spool();
         Ok(match &self.jobs[job.0 as usize].tasks {
-            ReadyTasks::Command(tasks) => Box::new(CommandSink::new(outlet, job.0 as usize, Arc::clone(tasks) as _)?),
-            ReadyTasks::Kernels(runs) => Box::new(RunsSink::new(Arc::clone(runs), job, outlet)),
-            ReadyTasks::Parts(parts) => {
-                Box::new(PartsSink { hosts: Arc::clone(&self.hosts), tasks: Arc::clone(parts) as _, spool })
+            PreparedTasks::Command(tasks) => {
+                Box::new(CommandSink::new(context, job.0 as usize, Arc::clone(tasks) as _)?)
             }
-            ReadyTasks::Kernel(plan) => {
+            PreparedTasks::KernelArray(array) => Box::new(KernelArraySink::new(Arc::clone(array), job, context)),
+            PreparedTasks::Parts(parts) => {
+                Box::new(PartsSink { host_names: Arc::clone(&self.host_names), tasks: Arc::clone(parts) as _, spool })
+            }
+            PreparedTasks::Kernel(plan) => {
                 let outputs = outputs.cloned().ok_or_else(|| io::Error::other("the kernel has no outputs"))?;
-                Box::new(KernelSink::new(plan.sink(Box::new(outputs))?, spool.reader(job)))
+                Box::new(KernelSink::new(plan.create_sink(Box::new(outputs))?, spool.reader(job)))
             }
         })
     }

@@ -1,5 +1,5 @@
-//! The sink of a command's job. It commits the tasks' output files and decides when each end is due to be reported:
-//! immediately or in task order. Results that have to wait stay in the spool.
+//! The sink for a command job. It commits the tasks' output files, and decides when each finished task is reported:
+//! immediately, or in task order. Results that have to wait stay in the spool.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -10,215 +10,228 @@ use std::{fs, io};
 use kernels::SinkReport;
 use titan_collections::{SortedMap, SortedSet};
 use titan_config::text::printable;
-use titan_manager::journal::{Entry, NoteKind, Past, PlacedFile};
-use titan_manager::{Lifecycle, TaskEnd};
-use titan_project::commit::{Commit, Committer};
-use titan_project::reuse::Reuse;
+use titan_manager::journal::{CommittedFile, JournalEntry, OutputNoteKind, RecoveredState};
+use titan_manager::{TaskLifecycle, TaskOutcome};
+use titan_project::commit::{CommitOutcome, Committer};
+use titan_project::reuse::ReuseCache;
 use titan_proto::id::{AttemptId, JobId, TaskId};
-use titan_spec::paths::path_of;
-use titan_store::dir::{BatchDir, UNDELIVERED};
-use titan_store::intake::Intake;
-use titan_store::journal::Journal;
-use titan_store::spool::kept::KeptOutput;
+use titan_spec::paths::path_from_bytes;
+use titan_store::dir::{BatchDir, UNDELIVERED_DIR};
+use titan_store::journal::BatchJournal;
+use titan_store::saved_pipe::SavedPipe;
+use titan_store::spool::retained_output::RetainedOutput;
 use titan_store::spool::{Spool, StoredResult};
-use titan_store::versions::preserve;
-use titan_store::{disk, make_folders, write_file};
+use titan_store::versions::link_or_copy;
+use titan_store::{create_private_dir_all, disk, write_private_file};
 
 use super::record::TaskRecord;
-use super::retryable::Retryable;
-use super::{JobSink, Reporter};
+use super::retryable::RetryableValues;
+use super::{JobSink, ResultReporter};
 use crate::tasks::JobTasks;
 
-/// State that the sinks of all jobs of a batch have in common.
-pub(crate) struct Outlet<'a> {
-    /// Names of the batch's hosts.
-    pub(crate) hosts: &'a Arc<[String]>,
+/// The state that all sinks of a batch are created from.
+pub(crate) struct SinkContext<'a> {
+    pub(crate) host_names: &'a Arc<[String]>,
     pub(crate) directory: &'a BatchDir,
-    /// State that earlier titan processes have left in the journal.
-    pub(crate) past: &'a Past,
-    /// True if tasks are reported in their order, not in that of their ends.
+    /// State that earlier titan processes have recorded in the journal.
+    pub(crate) recovered: &'a RecoveredState,
+    /// True if tasks are reported in task order instead of completion order.
     pub(crate) keeps_order: bool,
-    /// Results of earlier batches that needn't be made again.
-    pub(crate) reuse: Reuse,
+    /// Results of earlier batches that need not be computed again.
+    pub(crate) reuse: ReuseCache,
     pub(crate) committer: Arc<Committer>,
 }
 
-/// Puts files in their places and has tasks reported.
+/// Commits the output files of a command job, and orders its finished tasks for reporting.
 pub(crate) struct CommandSink {
-    hosts: Arc<[String]>,
+    host_names: Arc<[String]>,
     tasks: Arc<dyn JobTasks>,
     spool: Spool,
     committer: Arc<Committer>,
-    /// Directory for results whose files are not all at their paths.
-    undelivered: PathBuf,
-    /// Files in place of tasks that have completed, but whose end the sink hasn't heard yet.
-    in_place: SortedMap<u32, Vec<PathBuf>>,
+    /// Directory for results whose files could not all be written to their destinations.
+    undelivered_dir: PathBuf,
+    /// The committed files of each task that has not been reported yet.
+    committed_paths: SortedMap<u32, Vec<PathBuf>>,
     keeps_order: bool,
-    /// Ended tasks that are reported after others. Their values and commands are asked for only then.
-    held: SortedMap<u32, Unreported>,
-    /// Tasks that were cancelled with the whole batch. They are reported last, and not at all if another manager takes over.
-    gaps: SortedMap<u32, Unreported>,
-    /// Index of the next task in order.
-    next: u32,
-    /// Tasks whose end an earlier titan process has reported, at least in part.
-    told_before: SortedSet<u32>,
-    journal: Journal,
-    /// Reported tasks. Their results are removed when the report is recorded on the disk.
-    removable: VecDeque<Removable>,
-    kept: KeptOutput,
-    retryable: Retryable,
-    reuse: Reuse,
-    intake: Option<Intake>,
+    /// Finished tasks that are waiting to be reported. Their values stay in `tasks` until then.
+    unreported: SortedMap<u32, UnreportedTask>,
+    /// Tasks that were cancelled with the whole batch. They are reported last, and not at all if another manager takes
+    /// over.
+    interrupted: SortedMap<u32, UnreportedTask>,
+    /// Index of the next task to report, if tasks are reported in task order.
+    next_index: u32,
+    /// Tasks that an earlier titan process has reported, at least in part.
+    previously_reported: SortedSet<u32>,
+    journal: BatchJournal,
+    /// Reported tasks whose results are removed once the report is durable in the journal.
+    pending_removals: VecDeque<PendingRemoval>,
+    retained_output: RetainedOutput,
+    retryable: RetryableValues,
+    reuse: ReuseCache,
+    saved_pipe: Option<SavedPipe>,
 }
 
-/// A task that has ended and isn't reported yet.
-pub(super) struct Unreported {
-    pub(super) end: TaskEnd,
-    /// Time of the end by this machine's clock, since 1970.
-    at: Duration,
+/// A finished task that has not been reported yet.
+pub(super) struct UnreportedTask {
+    pub(super) outcome: TaskOutcome,
+    /// Time since the Unix epoch, according to the local clock.
+    finished_at: Duration,
 }
 
-/// A task whose end is reported.
-struct Removable {
-    /// Journal position that has to be on the disk before the task's result is removed.
-    noted: u64,
+/// A reported task whose result is still in the spool.
+struct PendingRemoval {
+    /// The journal must be durable up to this position before the result is removed.
+    journal_position: u64,
     task: TaskId,
     attempt: Option<AttemptId>,
     has_files: bool,
 }
 
 impl CommandSink {
-    /// Makes the sink of the job with this number.
-    pub(crate) fn new(outlet: &Outlet<'_>, number: usize, tasks: Arc<dyn JobTasks>) -> io::Result<Self> {
-        let job = JobId(number as u32);
-        let placed = outlet.past.placed_of(job);
-        let told_before = outlet.past.told(job);
-        let spool = outlet.directory.spool();
-        let mut kept = KeptOutput::new(outlet.directory.path(), spool.clone())?;
-        // The titan process that reported these tasks ended before it could remove their results.
-        let left = if told_before.is_empty() { Vec::new() } else { spool.long_results() };
-        for task in left.into_iter().filter(|task| task.job == job && told_before.contains(&task.index)) {
-            kept.retire(task, None, true);
+    pub(crate) fn new(context: &SinkContext<'_>, job_index: usize, tasks: Arc<dyn JobTasks>) -> io::Result<Self> {
+        let job = JobId(job_index as u32);
+        let committed_files = context.recovered.committed_files_of_job(job);
+        let previously_reported = context.recovered.reported_indexes(job);
+        let spool = context.directory.spool();
+        let mut retained_output = RetainedOutput::new(context.directory.path(), spool.clone())?;
+        // An earlier titan process reported these tasks, but exited before it could remove their results.
+        let leftover_results =
+            if previously_reported.is_empty() { Vec::new() } else { spool.tasks_with_large_results() };
+        for task in
+            leftover_results.into_iter().filter(|task| task.job == job && previously_reported.contains(&task.index))
+        {
+            retained_output.retire(task, None, true);
         }
         Ok(Self {
-            undelivered: outlet.directory.path().join(UNDELIVERED),
-            hosts: Arc::clone(outlet.hosts),
-            retryable: Retryable::new(Arc::clone(&tasks), job, outlet.past),
+            undelivered_dir: context.directory.path().join(UNDELIVERED_DIR),
+            host_names: Arc::clone(context.host_names),
+            retryable: RetryableValues::new(Arc::clone(&tasks), job, context.recovered),
             tasks,
             spool,
-            committer: Arc::clone(&outlet.committer),
-            in_place: placed.map(|(task, files)| (task.index, paths(files))).collect(),
-            keeps_order: outlet.keeps_order,
-            held: SortedMap::new(),
-            gaps: SortedMap::new(),
-            next: 0,
-            told_before,
-            journal: outlet.directory.journal().clone(),
-            removable: VecDeque::new(),
-            kept,
-            reuse: outlet.reuse.clone(),
-            intake: outlet.directory.intake().cloned(),
+            committer: Arc::clone(&context.committer),
+            committed_paths: committed_files.map(|(task, files)| (task.index, file_paths(files))).collect(),
+            keeps_order: context.keeps_order,
+            unreported: SortedMap::new(),
+            interrupted: SortedMap::new(),
+            next_index: 0,
+            previously_reported,
+            journal: context.directory.journal().clone(),
+            pending_removals: VecDeque::new(),
+            retained_output,
+            reuse: context.reuse.clone(),
+            saved_pipe: context.directory.saved_pipe().cloned(),
         })
     }
 
-    /// Takes the next task whose turn it is.
-    pub(super) fn next_due(&mut self) -> Option<Unreported> {
-        while self.told_before.remove(&self.next) {
-            self.next += 1;
+    /// Removes and returns the next task that is ready to be reported.
+    pub(super) fn pop_ready(&mut self) -> Option<UnreportedTask> {
+        while self.previously_reported.remove(&self.next_index) {
+            self.next_index += 1;
         }
-        let index = *self.held.keys().next()?;
-        // A retried task may have had its turn.
-        if self.keeps_order && index >= self.next {
-            if index > self.next {
+        let index = *self.unreported.keys().next()?;
+        // A retried task can have an index below `next_index`, and is then reported immediately.
+        if self.keeps_order && index >= self.next_index {
+            if index > self.next_index {
                 return None;
             }
-            self.next += 1;
+            self.next_index += 1;
         }
-        self.held.remove(&index)
+        self.unreported.remove(&index)
     }
 
-    /// Takes a task whose report an earlier process has started.
-    pub(super) fn take_out_of_turn(&mut self, index: u32) -> Option<Unreported> {
-        self.told_before.insert(index);
-        self.held.remove(&index)
+    /// Removes and returns a task that an earlier process has started to report, regardless of the task order.
+    pub(super) fn take_out_of_order(&mut self, index: u32) -> Option<UnreportedTask> {
+        self.previously_reported.insert(index);
+        self.unreported.remove(&index)
     }
 
-    /// Takes the tasks whose turn has never come. With `keeps_gaps`, those that have output are left to the resumed batch.
-    pub(super) fn take_held(&mut self, keeps_gaps: bool) -> impl Iterator<Item = Unreported> + use<> {
-        self.held.extend(std::mem::take(&mut self.gaps));
-        std::mem::take(&mut self.held)
+    /// Removes and returns the tasks that never became ready to report.
+    ///
+    /// With `defer_to_resume`, only cancelled tasks are returned. The others have output, which the resumed batch
+    /// prints.
+    pub(super) fn take_remaining(&mut self, defer_to_resume: bool) -> impl Iterator<Item = UnreportedTask> + use<> {
+        self.unreported.extend(std::mem::take(&mut self.interrupted));
+        std::mem::take(&mut self.unreported)
             .into_values()
-            .filter(move |it| !keeps_gaps || it.end.state == Lifecycle::Cancelled)
+            .filter(move |task| !defer_to_resume || task.outcome.state == TaskLifecycle::Cancelled)
     }
 
-    /// Returns the record of a task, and makes room for another one.
-    pub(super) fn start_report(&mut self, Unreported { end, at }: Unreported) -> TaskRecord {
-        let index = end.task.index;
-        let host = end.host.map(|host| self.hosts[host.0 as usize].clone());
-        let committed = self.in_place.remove(&index).unwrap_or_default();
-        // Tasks without a reason have completed, or were cancelled with the whole batch.
-        if end.reason.is_some() {
-            self.retryable.keep(index, self.tasks.values(index));
+    /// Builds the record of a task and releases its values, which frees capacity for another task.
+    pub(super) fn start_report(&mut self, UnreportedTask { outcome, finished_at }: UnreportedTask) -> TaskRecord {
+        let index = outcome.task.index;
+        let host = outcome.host.map(|host| self.host_names[host.0 as usize].clone());
+        let output_paths = self.committed_paths.remove(&index).unwrap_or_default();
+        // Tasks without a reason have completed or were cancelled with the whole batch, so the user cannot retry them.
+        if outcome.reason.is_some() {
+            self.retryable.insert(index, self.tasks.values(index));
         }
-        TaskRecord { end, host, asked: self.tasks.conclude(index), committed, ended: at }
+        TaskRecord { outcome, host, invocation: self.tasks.release(index), output_paths, finished_at }
     }
 
-    /// Logs that a task was reported, unless it was cancelled: each manager decides that anew.
+    /// Records in the journal that a task was reported. Cancelled tasks are skipped, because each manager decides again
+    /// which tasks to cancel.
     pub(super) fn finish_report(&mut self, record: &TaskRecord) -> io::Result<()> {
-        let TaskEnd { task, attempt, state, .. } = record.end;
-        if state == Lifecycle::Cancelled {
+        let TaskOutcome { task, attempt, state, .. } = record.outcome;
+        if state == TaskLifecycle::Cancelled {
             return Ok(());
         }
-        let noted = self.journal.append([Entry::Told { task }], None);
+        let journal_position = self.journal.append([JournalEntry::TaskReported { task }], None);
         if !self.journal.flush() {
-            // Anything that was printed from now on would be printed again.
+            // The journal is not writable, so a resume would repeat any further output. Syncing returns the error.
             self.journal.sync()?;
         }
-        self.removable.push_back(Removable { noted, task, attempt, has_files: !record.committed.is_empty() });
-        self.remove_results();
+        self.pending_removals.push_back(PendingRemoval {
+            journal_position,
+            task,
+            attempt,
+            has_files: !record.output_paths.is_empty(),
+        });
+        self.remove_reported_results();
         Ok(())
     }
 
-    /// Removes results, as soon as the journal on the disk says that their tasks are reported.
-    fn remove_results(&mut self) {
-        let durable = self.journal.committed_now();
-        let is_durable = |first: &mut Removable| first.noted <= durable;
-        while let Some(Removable { task, attempt, has_files, .. }) = self.removable.pop_front_if(is_durable) {
-            self.kept.retire(task, attempt, has_files);
+    /// Removes the results of the tasks whose report is durable in the journal.
+    fn remove_reported_results(&mut self) {
+        let durable_position = self.journal.committed_position();
+        let is_durable = |removal: &mut PendingRemoval| removal.journal_position <= durable_position;
+        while let Some(PendingRemoval { task, attempt, has_files, .. }) = self.pending_removals.pop_front_if(is_durable)
+        {
+            self.retained_output.retire(task, attempt, has_files);
         }
     }
 
-    /// Keeps a result with all its files, for `titan fetch`. A link needs no disk space.
-    fn keep_undelivered(&self, task: TaskId) -> io::Result<()> {
-        let path = self.undelivered.join(task.to_string());
-        make_folders(&self.undelivered)?;
+    /// Saves a result with all its files for `titan fetch`. A large result is hard-linked if possible, which needs no
+    /// disk space.
+    fn save_undelivered(&self, task: TaskId) -> io::Result<()> {
+        let path = self.undelivered_dir.join(task.to_string());
+        create_private_dir_all(&self.undelivered_dir)?;
         let _ = fs::remove_file(&path);
         match self.spool.open(task)? {
-            Some(StoredResult::Small(result)) => write_file(&path, result.get_ref()),
-            Some(StoredResult::Long(_)) => preserve(&self.spool.path(task), &path),
+            Some(StoredResult::Small(result)) => write_private_file(&path, result.get_ref()),
+            Some(StoredResult::Large(_)) => link_or_copy(&self.spool.path(task), &path),
             None => return Ok(()),
         }?;
-        disk::sync_files([&path, &self.undelivered])
+        disk::sync_files([&path, &self.undelivered_dir])
     }
 
-    /// Commits the files of a task. Also returns its collision with another task, if that fails it.
-    fn commit_result(&self, task: TaskId) -> io::Result<(Commit, Option<String>)> {
+    /// Commits the files of a task. Also returns an error message if the task must fail because of an output collision.
+    fn commit_result(&self, task: TaskId) -> io::Result<(CommitOutcome, Option<String>)> {
         let mut result = self.spool.open(task)?.unwrap_or(StoredResult::Small(io::Cursor::default()));
         let files = self.tasks.files(task.index).unwrap_or_default();
         let commit = self.committer.commit_result(task, &mut result, &files);
-        let commit = commit.inspect_err(|_| drop(self.keep_undelivered(task)))?;
-        if commit.is_whole() {
-            let _ = fs::remove_file(self.undelivered.join(task.to_string()));
+        let commit = commit.inspect_err(|_| drop(self.save_undelivered(task)))?;
+        if commit.is_complete() {
+            let _ = fs::remove_file(self.undelivered_dir.join(task.to_string()));
         } else {
-            self.keep_undelivered(task)?;
+            self.save_undelivered(task)?;
         }
-        // The tasks of a synced job have not promised to write different files.
+        // Only declared outputs must be distinct. Tasks of a `--sync` job may write the same files.
         let collision = commit.notes.iter().filter(|_| files.has_declared_outputs()).find_map(|(_, note)| {
-            let NoteKind::Renamed { taken, other: Some(other), .. } = note else { return None };
-            let whose = if other.job == task.job { "" } else { " of another job" };
-            let path = printable(&String::from_utf8_lossy(taken));
-            let number = u64::from(other.index) + 1;
-            Some(format!("output {path} was already written by task {number}{whose}"))
+            let OutputNoteKind::Renamed { conflicting_path, other_task: Some(other), .. } = note else { return None };
+            let job_suffix = if other.job == task.job { "" } else { " of another job" };
+            let path = printable(&String::from_utf8_lossy(conflicting_path));
+            let task_number = u64::from(other.index) + 1;
+            Some(format!("output {path} was already written by task {task_number}{job_suffix}"))
         });
         Ok((commit, collision))
     }
@@ -226,29 +239,34 @@ impl CommandSink {
 
 impl JobSink for CommandSink {
     fn commit(&mut self, task: TaskId) -> io::Result<Option<String>> {
-        let (commit, collision) = match self.reuse.files_of(task) {
+        let (commit, collision) = match self.reuse.take_result(task) {
             Some(reused) => {
                 let declarations = self.tasks.files(task.index).unwrap_or_default();
                 (self.committer.commit_reused(task, &reused, &declarations)?, None)
             }
             None => self.commit_result(task)?,
         };
-        self.committer.record(task, &commit);
-        self.in_place.insert(task.index, paths(&commit.files));
+        self.committer.publish_and_journal(task, &commit);
+        self.committed_paths.insert(task.index, file_paths(&commit.files));
         Ok(collision)
     }
 
-    fn ended(&mut self, end: TaskEnd, at_ms: u64, _reporter: &mut dyn Reporter) -> io::Result<()> {
-        let index = end.task.index;
+    fn on_task_finished(
+        &mut self,
+        outcome: TaskOutcome,
+        at_ms: u64,
+        _reporter: &mut dyn ResultReporter,
+    ) -> io::Result<()> {
+        let index = outcome.task.index;
         let chunk = self.tasks.finish_chunk(index);
-        if let (Some(chunk), Some(intake)) = (chunk, &self.intake)
-            && end.state != Lifecycle::Cancelled
+        if let (Some(chunk), Some(saved_pipe)) = (chunk, &self.saved_pipe)
+            && outcome.state != TaskLifecycle::Cancelled
         {
-            intake.release(&chunk, end.state == Lifecycle::Failed);
+            saved_pipe.release(&chunk, outcome.state == TaskLifecycle::Failed);
         }
-        let is_gap = end.state == Lifecycle::Cancelled && end.reason.is_none();
-        let ended = if is_gap { &mut self.gaps } else { &mut self.held };
-        ended.insert(index, Unreported { end, at: Duration::from_millis(at_ms) });
+        let is_interrupted = outcome.state == TaskLifecycle::Cancelled && outcome.reason.is_none();
+        let tasks = if is_interrupted { &mut self.interrupted } else { &mut self.unreported };
+        tasks.insert(index, UnreportedTask { outcome, finished_at: Duration::from_millis(at_ms) });
         Ok(())
     }
 
@@ -257,37 +275,37 @@ impl JobSink for CommandSink {
     }
 
     fn reopen(&mut self, task: TaskId) {
-        self.held.remove(&task.index);
-        self.gaps.remove(&task.index);
-        self.told_before.remove(&task.index);
-        self.in_place.remove(&task.index);
-        self.committer.committed.lock().withdraw(task);
-        self.removable.retain(|removable| removable.task != task);
+        self.unreported.remove(&task.index);
+        self.interrupted.remove(&task.index);
+        self.previously_reported.remove(&task.index);
+        self.committed_paths.remove(&task.index);
+        self.committer.versions.lock().withdraw(task);
+        self.pending_removals.retain(|removal| removal.task != task);
         self.spool.remove(task);
         self.retryable.reopen(task.index);
     }
 
     fn set_hosts(&mut self, hosts: &Arc<[String]>) {
-        self.hosts = Arc::clone(hosts);
+        self.host_names = Arc::clone(hosts);
     }
 
-    fn values(&self, index: u32) -> Vec<Vec<u8>> {
+    fn task_values(&self, index: u32) -> Vec<Vec<u8>> {
         self.tasks.values(index)
     }
 
-    fn finish(&mut self, _complete: bool, _reporter: &mut dyn Reporter) -> io::Result<Option<SinkReport>> {
-        if !self.removable.is_empty() {
+    fn finish(&mut self, _is_complete: bool, _reporter: &mut dyn ResultReporter) -> io::Result<Option<SinkReport>> {
+        if !self.pending_removals.is_empty() {
             self.journal.sync()?;
-            self.remove_results();
+            self.remove_reported_results();
         }
         Ok(None)
     }
 }
 
-/// Returns the paths of files and links, but not of folders.
-fn paths(files: &[PlacedFile]) -> Vec<PathBuf> {
-    let named = files.iter().filter(|file| file.content.blob().is_some());
-    named.map(|file| path_of(&file.path).to_owned()).collect()
+/// Returns the paths of regular files and symlinks, omitting directories.
+fn file_paths(files: &[CommittedFile]) -> Vec<PathBuf> {
+    let non_directories = files.iter().filter(|file| file.content.blob().is_some());
+    non_directories.map(|file| path_from_bytes(&file.path).to_owned()).collect()
 }
 
 #[cfg(test)]
@@ -295,36 +313,36 @@ mod tests {
     use std::sync::Mutex;
 
     use super::*;
-    use crate::tasks::Asked;
-    use titan_project::commit::Project;
-    use titan_project::files::Committed;
-    use titan_store::Store;
+    use crate::tasks::TaskInvocation;
+    use titan_project::commit::ProjectContext;
+    use titan_project::files::CommittedVersions;
+    use titan_store::BatchStore;
 
-    /// Notes for which tasks `conclude` was called.
+    /// Records the index of each task that is released.
     #[derive(Default)]
-    struct Noted(Mutex<Vec<u32>>);
+    struct RecordingTasks(Mutex<Vec<u32>>);
 
-    impl JobTasks for Noted {
-        fn conclude(&self, index: u32) -> Asked {
+    impl JobTasks for RecordingTasks {
+        fn release(&self, index: u32) -> TaskInvocation {
             self.0.lock().unwrap().push(index);
-            Asked::default()
+            TaskInvocation::default()
         }
     }
 
-    struct Silent;
+    struct SilentReporter;
 
-    impl Reporter for Silent {
-        fn ended(&mut self, _task: &TaskRecord, _spool: &Spool) -> io::Result<()> {
+    impl ResultReporter for SilentReporter {
+        fn on_task_finished(&mut self, _task: &TaskRecord, _spool: &Spool) -> io::Result<()> {
             Ok(())
         }
     }
 
-    fn ended(index: u32) -> TaskEnd {
-        TaskEnd {
+    fn completed_outcome(index: u32) -> TaskOutcome {
+        TaskOutcome {
             task: TaskId { job: JobId(0), index },
-            state: Lifecycle::Completed,
+            state: TaskLifecycle::Completed,
             attempt: None,
-            attempts: 1,
+            attempt_count: 1,
             host: None,
             has_result: false,
             process: None,
@@ -333,25 +351,25 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_for_its_turn_makes_no_room_for_more() {
-        let folder = tempfile::tempdir().unwrap();
-        let directory = Store::at(folder.path()).create(&Default::default(), Default::default()).unwrap();
-        let outlet = Outlet {
-            hosts: &Arc::from([]),
+    fn out_of_order_task_is_not_released_until_reported() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let directory = BatchStore::new(temp_dir.path()).create(&Default::default(), Default::default()).unwrap();
+        let context = SinkContext {
+            host_names: &Arc::from([]),
             directory: &directory,
-            past: &Past::default(),
+            recovered: &RecoveredState::default(),
             keeps_order: true,
-            reuse: Reuse::default(),
-            committer: Arc::new(Committer::new(Project::default(), Committed::default(), &directory)),
+            reuse: ReuseCache::default(),
+            committer: Arc::new(Committer::new(ProjectContext::default(), CommittedVersions::default(), &directory)),
         };
-        let tasks = Arc::new(Noted::default());
-        let mut sink = CommandSink::new(&outlet, 0, tasks.clone()).unwrap();
-        for (index, told) in [(1, &[][..]), (2, &[]), (0, &[0, 1, 2]), (3, &[0, 1, 2, 3])] {
-            sink.ended(ended(index), 0, &mut Silent).unwrap();
-            while let Some(due) = sink.next_due() {
-                sink.start_report(due);
+        let tasks = Arc::new(RecordingTasks::default());
+        let mut sink = CommandSink::new(&context, 0, tasks.clone()).unwrap();
+        for (index, expected_released) in [(1, &[][..]), (2, &[]), (0, &[0, 1, 2]), (3, &[0, 1, 2, 3])] {
+            sink.on_task_finished(completed_outcome(index), 0, &mut SilentReporter).unwrap();
+            while let Some(task) = sink.pop_ready() {
+                sink.start_report(task);
             }
-            assert_eq!(*tasks.0.lock().unwrap(), told, "when {index} has ended");
+            assert_eq!(*tasks.0.lock().unwrap(), expected_released, "after task {index} has finished");
         }
     }
 }

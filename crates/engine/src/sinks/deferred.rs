@@ -1,72 +1,78 @@
-//! The sink of a job whose results stay in the replicated log until someone downloads them.
+//! The sink for a job whose results stay in the replicated log until they are downloaded.
 
 use std::io;
 
 use kernels::SinkReport;
 use titan_collections::SortedMap;
-use titan_manager::TaskEnd;
-use titan_project::files::Committed;
+use titan_manager::TaskOutcome;
+use titan_project::files::CommittedVersions;
 use titan_proto::id::TaskId;
 use titan_store::spool::Spool;
 
 use super::record::TaskRecord;
-use super::retryable::Retryable;
-use super::{JobSink, Reporter};
+use super::retryable::RetryableValues;
+use super::{JobSink, ResultReporter};
 
-pub(crate) struct Deferred {
+pub(crate) struct DeferredSink {
     /// The sink that writes the job's output files, if later jobs need them as inputs.
-    pub(crate) outputs: Option<Box<dyn JobSink>>,
-    pub(crate) committed: Committed,
+    pub(crate) file_sink: Option<Box<dyn JobSink>>,
+    pub(crate) committed_versions: CommittedVersions,
     pub(crate) spool: Spool,
-    pub(crate) retryable: Retryable,
-    /// Number of tasks that write one output. Until all of them have ended, `outputs` may read the result of any.
-    pub(crate) group: u32,
-    /// Number of ended tasks in each unfinished group.
-    pub(crate) ended_in_group: SortedMap<u32, u32>,
+    pub(crate) retryable: RetryableValues,
+    /// Number of tasks that write one output together. Until all of them have finished, `file_sink` may read any of
+    /// their results.
+    pub(crate) group_size: u32,
+    /// Number of finished tasks in each unfinished group.
+    pub(crate) finished_per_group: SortedMap<u32, u32>,
 }
 
-impl JobSink for Deferred {
+impl JobSink for DeferredSink {
     fn commit(&mut self, task: TaskId) -> io::Result<Option<String>> {
-        self.outputs.as_mut().map_or(Ok(None), |sink| sink.commit(task))
+        self.file_sink.as_mut().map_or(Ok(None), |sink| sink.commit(task))
     }
 
-    fn ended(&mut self, end: TaskEnd, _at_ms: u64, _reporter: &mut dyn Reporter) -> io::Result<()> {
-        if self.outputs.is_none() || self.group <= 1 {
-            if end.has_result {
-                self.spool.remove(end.task);
+    fn on_task_finished(
+        &mut self,
+        outcome: TaskOutcome,
+        _at_ms: u64,
+        _reporter: &mut dyn ResultReporter,
+    ) -> io::Result<()> {
+        if self.file_sink.is_none() || self.group_size <= 1 {
+            if outcome.has_result {
+                self.spool.remove(outcome.task);
             }
             return Ok(());
         }
-        let group = end.task.index / self.group;
-        let ended = self.ended_in_group.entry(group).or_default();
-        *ended += 1;
-        if *ended == self.group {
-            self.ended_in_group.remove(&group);
-            (group * self.group..(group + 1) * self.group)
-                .for_each(|index| self.spool.remove(TaskId { index, ..end.task }));
+        let group_index = outcome.task.index / self.group_size;
+        let finished_count = self.finished_per_group.entry(group_index).or_default();
+        *finished_count += 1;
+        if *finished_count == self.group_size {
+            self.finished_per_group.remove(&group_index);
+            (group_index * self.group_size..(group_index + 1) * self.group_size)
+                .for_each(|index| self.spool.remove(TaskId { index, ..outcome.task }));
         }
         Ok(())
     }
 
     fn reopen(&mut self, task: TaskId) {
-        self.committed.lock().withdraw(task);
+        self.committed_versions.lock().withdraw(task);
         self.retryable.reopen(task.index);
     }
 
-    fn finish(&mut self, _complete: bool, _reporter: &mut dyn Reporter) -> io::Result<Option<SinkReport>> {
+    fn finish(&mut self, _is_complete: bool, _reporter: &mut dyn ResultReporter) -> io::Result<Option<SinkReport>> {
         Ok(None)
     }
 }
 
-/// A reporter for a run whose results nobody takes.
-pub struct NoReporter;
+/// A reporter that ignores all results.
+pub struct NoopReporter;
 
-impl Reporter for NoReporter {
+impl ResultReporter for NoopReporter {
     fn can_deliver_later(&self) -> bool {
         false
     }
 
-    fn ended(&mut self, _task: &TaskRecord, _spool: &Spool) -> io::Result<()> {
+    fn on_task_finished(&mut self, _task: &TaskRecord, _spool: &Spool) -> io::Result<()> {
         Ok(())
     }
 }

@@ -1,5 +1,6 @@
-//! The work of the sink thread. Only output waits for a slow reader: files are committed meanwhile, and the thread can be
-//! stopped at any time.
+//! The main loop of the sink thread.
+//!
+//! A slow reader delays only the printed output. Files are still committed, and the thread can be stopped at any time.
 
 use std::collections::VecDeque;
 use std::io;
@@ -7,53 +8,54 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use kernels::SinkReport;
-use titan_agent::faults::checkpoint;
+use titan_agent::faults::inject_in_thread;
 use titan_platform::sync::lock;
 use titan_proto::id::{AttemptId, TaskId};
-use titan_store::journal::copy_of;
+use titan_store::journal::clone_io_error;
 use titan_store::spool::Spool;
 use tokio::sync::mpsc;
 
-use super::backlog::Backlog;
-use super::command::{CommandSink, Unreported};
-use super::print::{Printer, Step};
+use super::backlog::OutputBacklog;
+use super::command::{CommandSink, UnreportedTask};
+use super::print::{OutputPrinter, PrintStep};
 use super::record::TaskRecord;
-use super::{Announcement, Finish, JobSink, Reporter, Shared, SinkEvent, is_disk_unwritable};
+use super::{FinishOptions, JobSink, ResultReporter, SinkCommand, SinkEvent, SinkThreadShared, is_disk_unwritable};
 
-/// Work that must wait for the output before it.
-enum Queued {
-    Report(Unreported),
+/// An action that must wait until all earlier output has been printed.
+enum QueuedAction {
+    Report(UnreportedTask),
     Reopen(TaskId),
     Follow(AttemptId, TaskId),
-    NewLines,
+    PrintNewLines,
     Discard(AttemptId),
 }
 
-pub(super) struct Delivery {
+pub(super) struct DeliveryLoop {
     sinks: Vec<Box<dyn JobSink>>,
-    reporter: Box<dyn Reporter>,
-    printer: Option<Printer>,
+    reporter: Box<dyn ResultReporter>,
+    printer: Option<OutputPrinter>,
     spool: Spool,
-    shared: Arc<Shared>,
+    shared: Arc<SinkThreadShared>,
     events: mpsc::UnboundedSender<SinkEvent>,
-    queue: VecDeque<Queued>,
+    queue: VecDeque<QueuedAction>,
     /// The task that is being printed.
-    current: Option<TaskRecord>,
-    /// The queue waits for this task, which an earlier process has printed in part. Recovery announces it at once.
-    torn: Option<TaskId>,
-    finish: Option<Finish>,
+    current_task: Option<TaskRecord>,
+    /// A task that an earlier process has partly printed. The queue is blocked until the driver sends this task's
+    /// outcome, which it does immediately on recovery.
+    partly_printed_task: Option<TaskId>,
+    finish_options: Option<FinishOptions>,
 }
 
-impl Delivery {
+impl DeliveryLoop {
     pub(super) fn new(
         sinks: Vec<Box<dyn JobSink>>,
-        reporter: Box<dyn Reporter>,
-        printer: Option<Printer>,
+        reporter: Box<dyn ResultReporter>,
+        printer: Option<OutputPrinter>,
         spool: Spool,
-        shared: Arc<Shared>,
+        shared: Arc<SinkThreadShared>,
         events: mpsc::UnboundedSender<SinkEvent>,
     ) -> Self {
-        let torn = printer.as_ref().and_then(Printer::torn_task);
+        let partly_printed_task = printer.as_ref().and_then(OutputPrinter::partly_printed_task);
         Self {
             sinks,
             reporter,
@@ -62,133 +64,142 @@ impl Delivery {
             shared,
             events,
             queue: VecDeque::new(),
-            current: None,
-            torn,
-            finish: None,
+            current_task: None,
+            partly_printed_task,
+            finish_options: None,
         }
     }
 
-    pub(super) async fn run(mut self, mut announced: mpsc::UnboundedReceiver<Vec<Announcement>>) {
-        let end = self.deliver(&mut announced).await;
-        let is_whole = self.printer.take().is_none_or(Printer::close) && self.torn.is_none();
-        self.shared.is_output_whole.store(is_whole, Ordering::Relaxed);
+    pub(super) async fn run(mut self, mut commands: mpsc::UnboundedReceiver<Vec<SinkCommand>>) {
+        let result = self.deliver(&mut commands).await;
+        let is_complete = self.printer.take().is_none_or(OutputPrinter::close) && self.partly_printed_task.is_none();
+        self.shared.is_output_complete.store(is_complete, Ordering::Relaxed);
         let events = self.events.clone();
-        // The sinks must have let go of the batch directory before its owner does.
+        // The sinks must release the batch directory before its owner does.
         drop(self);
-        let _ = events.send(SinkEvent::Ended(end));
+        let _ = events.send(SinkEvent::Exited(result));
     }
 
     async fn deliver(
         &mut self,
-        announced: &mut mpsc::UnboundedReceiver<Vec<Announcement>>,
+        commands: &mut mpsc::UnboundedReceiver<Vec<SinkCommand>>,
     ) -> io::Result<Vec<SinkReport>> {
-        let aborted = || io::Error::other("the batch was aborted");
-        let mut received = VecDeque::new();
-        let mut stalled = None;
+        let aborted_error = || io::Error::other("the batch was aborted");
+        let mut pending_commands = VecDeque::new();
+        let mut stall_error = None;
         while !self.shared.is_stopped.load(Ordering::Relaxed) {
-            let step = match if stalled.is_some() { Ok(Step::Idle) } else { self.step() } {
+            let step = match if stall_error.is_some() { Ok(PrintStep::Idle) } else { self.step() } {
                 Err(error) if is_disk_unwritable(&error) && self.reporter.can_deliver_later() => {
-                    let _ = self.events.send(SinkEvent::Stalled(copy_of(stalled.insert(error))));
-                    Step::Idle
+                    let _ = self.events.send(SinkEvent::Stalled(clone_io_error(stall_error.insert(error))));
+                    PrintStep::Idle
                 }
                 step => step?,
             };
-            if step == Step::Progressed && self.printer.is_none() {
+            if step == PrintStep::Progressed && self.printer.is_none() {
                 continue;
             }
-            if let Some(announcement) = received.pop_front() {
-                self.handle(announcement)?;
+            if let Some(command) = pending_commands.pop_front() {
+                self.handle_command(command)?;
                 continue;
             }
-            received = match (announced.try_recv(), step, self.finish) {
-                (Ok(announcements), ..) => announcements.into(),
-                (_, Step::Progressed, _) => continue,
-                (_, Step::Blocked(channel), _) => {
-                    self.printer.as_mut().expect("only a printer blocks").console.wait(channel).await;
+            pending_commands = match (commands.try_recv(), step, self.finish_options) {
+                (Ok(new_commands), ..) => new_commands.into(),
+                (_, PrintStep::Progressed, _) => continue,
+                (_, PrintStep::Blocked(channel), _) => {
+                    self.printer.as_mut().expect("only a printer blocks").console.wait_writable(channel).await;
                     continue;
                 }
-                (_, Step::Idle, None) => announced.recv().await.ok_or_else(aborted)?.into(),
-                (_, Step::Idle, Some(Finish { is_complete, .. })) => {
-                    stalled.map_or(Ok(()), Err)?;
+                (_, PrintStep::Idle, None) => commands.recv().await.ok_or_else(aborted_error)?.into(),
+                (_, PrintStep::Idle, Some(FinishOptions { is_complete, .. })) => {
+                    stall_error.map_or(Ok(()), Err)?;
                     let reports = self.sinks.iter_mut().map(|sink| sink.finish(is_complete, &mut *self.reporter));
                     return reports.filter_map(Result::transpose).collect();
                 }
             };
-            checkpoint();
+            inject_in_thread();
         }
-        Err(aborted())
+        Err(aborted_error())
     }
 
-    fn handle(&mut self, announcement: Announcement) -> io::Result<()> {
-        match announcement {
-            Announcement::Begun(attempt, task) => self.queue.push_back(Queued::Follow(attempt, task)),
-            Announcement::Discarded(attempt) => self.queue.push_back(Queued::Discard(attempt)),
-            Announcement::Poll => self.poll(),
-            Announcement::Commit(task) => {
-                let outcome = self.sinks[task.job.0 as usize].commit(task);
+    fn handle_command(&mut self, command: SinkCommand) -> io::Result<()> {
+        match command {
+            SinkCommand::AttemptStarted(attempt, task) => self.queue.push_back(QueuedAction::Follow(attempt, task)),
+            SinkCommand::AttemptDiscarded(attempt) => self.queue.push_back(QueuedAction::Discard(attempt)),
+            SinkCommand::Poll => self.poll(),
+            SinkCommand::Commit(task) => {
+                let result = self.sinks[task.job.0 as usize].commit(task);
                 self.update_backlog(|backlog| backlog.remove(task));
-                let _ = self.events.send(SinkEvent::Committed { task, outcome });
+                let _ = self.events.send(SinkEvent::Committed { task, result });
             }
-            Announcement::Ended(end, at_ms) => {
-                let task = end.task;
-                self.sinks[task.job.0 as usize].ended(end, at_ms, &mut *self.reporter)?;
+            SinkCommand::TaskFinished(outcome, at_ms) => {
+                let task = outcome.task;
+                self.sinks[task.job.0 as usize].on_task_finished(outcome, at_ms, &mut *self.reporter)?;
                 self.queue_reports(task);
             }
-            Announcement::Reopen(task) if self.is_queued(task) => self.queue.push_back(Queued::Reopen(task)),
-            Announcement::Reopen(task) => self.reopen(task),
-            Announcement::Hosts(hosts) => self.sinks.iter_mut().for_each(|sink| sink.set_hosts(&hosts)),
-            Announcement::Finish(finish) => {
-                let keeps_gaps = finish.is_resumable && self.printer.is_some();
+            SinkCommand::Reopen(task) if self.is_report_pending(task) => {
+                self.queue.push_back(QueuedAction::Reopen(task));
+            }
+            SinkCommand::Reopen(task) => self.reopen(task),
+            SinkCommand::SetHosts(hosts) => self.sinks.iter_mut().for_each(|sink| sink.set_hosts(&hosts)),
+            SinkCommand::Finish(options) => {
+                let defer_to_resume = options.is_resumable && self.printer.is_some();
                 for sink in self.sinks.iter_mut().filter_map(|sink| sink.as_command()) {
-                    self.queue.extend(sink.take_held(keeps_gaps).map(Queued::Report));
+                    self.queue.extend(sink.take_remaining(defer_to_resume).map(QueuedAction::Report));
                 }
-                self.torn = self.torn.filter(|_| finish.is_resumable);
-                self.finish = Some(finish);
+                self.partly_printed_task = self.partly_printed_task.filter(|_| options.is_resumable);
+                self.finish_options = Some(options);
             }
         }
         Ok(())
     }
 
     fn poll(&mut self) {
-        let mut live_bytes = self.printer.as_ref().map_or(0, Printer::unprinted_live_bytes);
-        let mut is_queued = false;
-        for queued in &self.queue {
-            match queued {
-                Queued::Follow(attempt, _) => live_bytes += self.spool.part_bytes(*attempt),
-                Queued::NewLines => is_queued = true,
+        let mut live_bytes = self.printer.as_ref().map_or(0, OutputPrinter::unprinted_live_bytes);
+        let mut is_poll_pending = false;
+        for action in &self.queue {
+            match action {
+                QueuedAction::Follow(attempt, _) => live_bytes += self.spool.partial_bytes(*attempt),
+                QueuedAction::PrintNewLines => is_poll_pending = true,
                 _ => {}
             }
         }
-        // Unless the last poll still waits, the reader keeps up.
+        // If the previous poll has been handled and there was no backlog, the reader is keeping up.
         self.update_backlog(|backlog| {
-            backlog.live_bytes = if is_queued || backlog.live_bytes > 0 { live_bytes } else { 0 }
+            backlog.live_bytes = if is_poll_pending || backlog.live_bytes > 0 { live_bytes } else { 0 }
         });
-        self.queue.extend((!is_queued).then_some(Queued::NewLines));
+        self.queue.extend((!is_poll_pending).then_some(QueuedAction::PrintNewLines));
     }
 
-    /// Queues the reports that the end of a task has made due.
-    fn queue_reports(&mut self, ended: TaskId) {
-        let Some(sink) = self.sinks[ended.job.0 as usize].as_command() else {
-            return self.update_backlog(|backlog| backlog.remove(ended));
+    /// Queues the reports that became ready when a task finished.
+    fn queue_reports(&mut self, finished_task: TaskId) {
+        let Some(sink) = self.sinks[finished_task.job.0 as usize].as_command() else {
+            return self.update_backlog(|backlog| backlog.remove(finished_task));
         };
-        let mut due = Vec::new();
-        if let Some(torn) = self.torn.take_if(|torn| *torn == ended).and_then(|_| sink.take_out_of_turn(ended.index)) {
-            due.push(ended);
-            self.queue.push_front(Queued::Report(torn));
+        let mut ready_tasks = Vec::new();
+        if let Some(task) = self
+            .partly_printed_task
+            .take_if(|task| *task == finished_task)
+            .and_then(|_| sink.take_out_of_order(finished_task.index))
+        {
+            ready_tasks.push(finished_task);
+            self.queue.push_front(QueuedAction::Report(task));
         }
-        while let Some(unreported) = sink.next_due() {
-            due.push(unreported.end.task);
-            self.queue.push_back(Queued::Report(unreported));
+        while let Some(unreported) = sink.pop_ready() {
+            ready_tasks.push(unreported.outcome.task);
+            self.queue.push_back(QueuedAction::Report(unreported));
         }
         self.update_backlog(|backlog| {
-            backlog.set_held(ended, !due.contains(&ended));
-            due.into_iter().for_each(|task| backlog.set_held(task, false));
+            backlog.set_held(finished_task, !ready_tasks.contains(&finished_task));
+            ready_tasks.into_iter().for_each(|task| backlog.set_held(task, false));
         });
     }
 
-    fn is_queued(&self, task: TaskId) -> bool {
-        self.current.as_ref().is_some_and(|record| record.end.task == task)
-            || self.queue.iter().any(|queued| matches!(queued, Queued::Report(it) if it.end.task == task))
+    fn is_report_pending(&self, task: TaskId) -> bool {
+        self.current_task.as_ref().is_some_and(|record| record.outcome.task == task)
+            || self
+                .queue
+                .iter()
+                .any(|action| matches!(action, QueuedAction::Report(unreported) if unreported.outcome.task == task))
     }
 
     fn reopen(&mut self, task: TaskId) {
@@ -198,56 +209,60 @@ impl Delivery {
         let _ = self.events.send(SinkEvent::Reopened(task));
     }
 
-    fn step(&mut self) -> io::Result<Step> {
-        let printed = self.printer.as_mut().map_or(Ok(Step::Idle), Printer::step)?;
-        if printed != Step::Idle || self.torn.is_some() {
-            return Ok(printed);
+    fn step(&mut self) -> io::Result<PrintStep> {
+        let print_step = self.printer.as_mut().map_or(Ok(PrintStep::Idle), OutputPrinter::step)?;
+        if print_step != PrintStep::Idle || self.partly_printed_task.is_some() {
+            return Ok(print_step);
         }
-        if let Some(record) = self.current.take() {
+        if let Some(record) = self.current_task.take() {
             self.finish_report(&record)?;
         }
         match (self.queue.pop_front(), &mut self.printer) {
-            (None, _) => return Ok(Step::Idle),
-            (Some(Queued::Report(unreported)), _) => self.start_report(unreported)?,
-            (Some(Queued::Reopen(task)), _) => self.reopen(task),
-            (Some(Queued::Follow(attempt, task)), Some(printer)) => {
-                printer.follow(attempt, task, &self.sinks[task.job.0 as usize].values(task.index))?;
+            (None, _) => return Ok(PrintStep::Idle),
+            (Some(QueuedAction::Report(unreported)), _) => self.start_report(unreported)?,
+            (Some(QueuedAction::Reopen(task)), _) => self.reopen(task),
+            (Some(QueuedAction::Follow(attempt, task)), Some(printer)) => {
+                printer.follow(attempt, task, &self.sinks[task.job.0 as usize].task_values(task.index))?;
             }
-            (Some(Queued::NewLines), Some(printer)) => printer.start_new_lines()?,
-            (Some(Queued::Discard(attempt)), Some(printer)) => printer.start_discarded(attempt)?,
+            (Some(QueuedAction::PrintNewLines), Some(printer)) => printer.start_new_lines()?,
+            (Some(QueuedAction::Discard(attempt)), Some(printer)) => printer.start_discarded(attempt)?,
             (Some(_), None) => unreachable!("only a printer follows attempts"),
         }
-        Ok(Step::Progressed)
+        Ok(PrintStep::Progressed)
     }
 
-    fn start_report(&mut self, unreported: Unreported) -> io::Result<()> {
-        let mut record = self.command_sink(unreported.end.task).start_report(unreported);
-        record.ended = self.printer.as_ref().and_then(|it| it.printed_end_time(&record.end)).unwrap_or(record.ended);
-        let line = self.reporter.prepare(&record, &self.spool)?;
-        self.printer.as_mut().map_or(Ok(()), |printer| printer.start(&record, line))?;
-        self.current = Some(record);
+    fn start_report(&mut self, unreported: UnreportedTask) -> io::Result<()> {
+        let mut record = self.command_sink(unreported.outcome.task).start_report(unreported);
+        record.finished_at = self
+            .printer
+            .as_ref()
+            .and_then(|printer| printer.recorded_finish_time(&record.outcome))
+            .unwrap_or(record.finished_at);
+        let stdout_override = self.reporter.prepare_output(&record, &self.spool)?;
+        self.printer.as_mut().map_or(Ok(()), |printer| printer.start_task(&record, stdout_override))?;
+        self.current_task = Some(record);
         Ok(())
     }
 
     fn finish_report(&mut self, record: &TaskRecord) -> io::Result<()> {
-        let task = record.end.task;
-        self.reporter.ended(record, &self.spool)?;
+        let task = record.outcome.task;
+        self.reporter.on_task_finished(record, &self.spool)?;
         self.command_sink(task).finish_report(record)?;
-        self.printer.as_mut().map_or(Ok(()), |printer| printer.finish(&record.end))?;
+        self.printer.as_mut().map_or(Ok(()), |printer| printer.finish_task(&record.outcome))?;
         self.update_backlog(|backlog| backlog.remove(task));
         Ok(())
     }
 
     fn command_sink(&mut self, task: TaskId) -> &mut CommandSink {
-        self.sinks[task.job.0 as usize].as_command().expect("only commands are queued")
+        self.sinks[task.job.0 as usize].as_command().expect("only tasks of command jobs are queued")
     }
 
-    /// Changes the backlog, and wakes the driver if that may change the backpressure.
-    fn update_backlog(&self, change: impl FnOnce(&mut Backlog)) {
+    /// Updates the backlog, and wakes the driver if the backpressure may have changed.
+    fn update_backlog(&self, update: impl FnOnce(&mut OutputBacklog)) {
         let Some(mut backlog) = self.shared.backlog.as_ref().map(lock) else { return };
-        let was_large = backlog.is_large();
-        change(&mut backlog);
-        if was_large || backlog.is_large() {
+        let could_cause_backpressure = backlog.may_cause_backpressure();
+        update(&mut backlog);
+        if could_cause_backpressure || backlog.may_cause_backpressure() {
             let _ = self.events.send(SinkEvent::BacklogChanged);
         }
     }

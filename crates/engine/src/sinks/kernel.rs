@@ -1,49 +1,55 @@
-//! The sink of a kernel whose tasks produce one combined output.
+//! The sink for a kernel whose tasks produce one combined output.
 
 use std::io;
 
 use kernels::SinkReport;
-use titan_manager::{Lifecycle, TaskEnd};
-use titan_store::spool::Reader;
+use titan_manager::{TaskLifecycle, TaskOutcome};
+use titan_store::spool::SpoolReader;
 
-use super::{JobSink, Reporter};
+use super::{JobSink, ResultReporter};
 
-/// Hands results to the kernel's own sink.
+/// Forwards results to the kernel's [`kernels::ResultSink`].
 pub(crate) struct KernelSink {
-    sink: Option<Box<dyn kernels::Sink>>,
-    results: Reader,
-    /// Tasks that were cancelled with the whole batch. A resume runs them, so a stream must not get placeholders for them.
-    gaps: Vec<u32>,
+    sink: Option<Box<dyn kernels::ResultSink>>,
+    results: SpoolReader,
+    /// Tasks that were cancelled with the whole batch. A resume runs them again, so no placeholders may be written to a
+    /// stream for them.
+    interrupted_tasks: Vec<u32>,
 }
 
 impl KernelSink {
-    pub(crate) fn new(sink: Box<dyn kernels::Sink>, results: Reader) -> Self {
-        Self { sink: Some(sink), results, gaps: Vec::new() }
+    pub(crate) fn new(sink: Box<dyn kernels::ResultSink>, results: SpoolReader) -> Self {
+        Self { sink: Some(sink), results, interrupted_tasks: Vec::new() }
     }
 }
 
 impl JobSink for KernelSink {
-    fn ended(&mut self, end: TaskEnd, _at_ms: u64, reporter: &mut dyn Reporter) -> io::Result<()> {
+    fn on_task_finished(
+        &mut self,
+        outcome: TaskOutcome,
+        _at_ms: u64,
+        reporter: &mut dyn ResultReporter,
+    ) -> io::Result<()> {
         let Some(sink) = &mut self.sink else { return Ok(()) };
-        if let Some(most) = reporter.room_for_picture().filter(|_| end.state == Lifecycle::Completed)
-            // A picture that can't be shown is no reason to end the batch.
-            && let Ok(Some(piece)) = sink.preview(end.task.index, &self.results, most)
+        if let Some(max_size) = reporter.preview_size().filter(|_| outcome.state == TaskLifecycle::Completed)
+            // A failed preview must not abort the batch.
+            && let Ok(Some(patch)) = sink.preview(outcome.task.index, &self.results, max_size)
         {
-            reporter.show(piece);
+            reporter.show_preview(patch);
         }
-        match end.state {
-            Lifecycle::Completed => sink.completed(end.task.index, &self.results),
-            Lifecycle::Cancelled if end.reason.is_none() => {
-                self.gaps.push(end.task.index);
+        match outcome.state {
+            TaskLifecycle::Completed => sink.on_completed(outcome.task.index, &self.results),
+            TaskLifecycle::Cancelled if outcome.reason.is_none() => {
+                self.interrupted_tasks.push(outcome.task.index);
                 Ok(())
             }
-            _ => sink.missing(end.task.index, &self.results),
+            _ => sink.on_missing(outcome.task.index, &self.results),
         }
     }
 
-    fn finish(&mut self, complete: bool, _reporter: &mut dyn Reporter) -> io::Result<Option<SinkReport>> {
-        let Some(mut sink) = self.sink.take().filter(|_| complete) else { return Ok(None) };
-        self.gaps.iter().try_for_each(|task| sink.missing(*task, &self.results))?;
+    fn finish(&mut self, is_complete: bool, _reporter: &mut dyn ResultReporter) -> io::Result<Option<SinkReport>> {
+        let Some(mut sink) = self.sink.take().filter(|_| is_complete) else { return Ok(None) };
+        self.interrupted_tasks.iter().try_for_each(|task| sink.on_missing(*task, &self.results))?;
         sink.finish().map(Some)
     }
 }

@@ -1,27 +1,32 @@
-//! Delivers results. The driver reports completed and ended tasks to a thread, which passes each to the reporter and to
-//! its job's sink. The sink reads the result from the spool.
+//! Delivers the results of tasks.
 //!
-//! # Layout
-//! - this file: the thread's handle, and the traits of sinks and reporters; `delivery`: the thread's work.
-//! - [`mod@print`]: prints output exactly once; [`backlog`]: limits unprinted output.
-//! - `command`: the sink of a command's tasks.
-//! - `kernel`: the combined output of a kernel's tasks; `runs`: the outputs of an array of kernel runs.
-//! - `parts`: passes results to a program.
-//! - `deferred`: leaves results for `titan attach`. `retryable`: keeps the values of failed tasks.
-//! - [`outputs`]: files that are renamed when complete; [`video`]: those that ffmpeg encodes.
-//! - [`record`]: an ended task and its output.
+//! The driver sends finished tasks to the sink thread, which passes each one to its job's sink and to the reporter.
+//! Sinks read the results from the spool.
+//!
+//! - `delivery`: the sink thread's main loop.
+//! - [`mod@print`]: prints output exactly once.
+//! - [`backlog`]: limits the amount of unprinted output.
+//! - `command`: the sink for a command's tasks.
+//! - `kernel`: the sink for a single kernel run.
+//! - `kernel_array`: the sink for an array of kernel runs.
+//! - `parts`: the sink that passes results to a program.
+//! - [`deferred`]: the sink that leaves results for `titan attach`.
+//! - `retryable`: stores the values of failed tasks.
+//! - [`outputs`]: the output files of kernels, which are renamed into place when complete.
+//! - [`video`]: encodes videos with ffmpeg.
+//! - [`record`]: a finished task and its output.
 
 pub mod backlog;
 pub(crate) mod command;
 pub mod deferred;
 mod delivery;
 pub(crate) mod kernel;
+pub(crate) mod kernel_array;
 pub mod outputs;
 pub(crate) mod parts;
 pub mod print;
 pub mod record;
 pub(crate) mod retryable;
-pub(crate) mod runs;
 pub mod video;
 
 use std::future;
@@ -30,8 +35,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use kernels::{Piece, SinkReport};
-use titan_manager::{Backpressure, TaskEnd};
+use kernels::{PreviewPatch, SinkReport};
+use titan_manager::{Backpressure, TaskOutcome};
 use titan_platform::sync::lock;
 use titan_proto::id::{AttemptId, TaskId};
 use titan_store::dir::BatchDir;
@@ -39,281 +44,285 @@ use titan_store::spool::Spool;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use backlog::{Backlog, BacklogLimits};
+use backlog::{BacklogLimits, OutputBacklog};
 use command::CommandSink;
-use delivery::Delivery;
-use print::{Console, Printer};
+use delivery::DeliveryLoop;
+use print::{Console, OutputPrinter};
 use record::TaskRecord;
 
-/// Time that a stopped thread gets to finish a write that cannot be interrupted, such as one to a terminal or a disk.
+/// How long a stopped sink thread may take to finish an uninterruptible write, such as one to a terminal or a disk.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time that a reader gets to take the remaining output of a batch that keeps running elsewhere.
+/// How long the reader of Titan's output may take to consume the rest of it, when the batch keeps running elsewhere.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Hears of the tasks of a batch that have ended, on a thread of its own: it may take its time.
-pub trait Reporter: Send {
-    /// Takes a task that has ended, once it is printed. Its output can be read from the spool until this returns. An error ends the batch.
-    fn ended(&mut self, task: &TaskRecord, spool: &Spool) -> io::Result<()>;
+/// Receives the finished tasks of a batch. It is called on the sink thread, so it may block.
+pub trait ResultReporter: Send {
+    /// Handles a finished task, after its output has been printed. The output stays in the spool until this method
+    /// returns. An error aborts the batch.
+    fn on_task_finished(&mut self, task: &TaskRecord, spool: &Spool) -> io::Result<()>;
 
-    /// Returns where a kernel's output goes that isn't to be a file.
+    /// Returns the writer for a kernel output that is sent to stdout.
     fn stdout(&self) -> io::Result<Box<dyn Write + Send>> {
         Err(io::Error::other("stdout is not available for this batch: specify an output file"))
     }
 
-    /// Returns the size of the small picture that the reporter shows while a kernel's parts come, in pixels. None: it shows none.
-    fn room_for_picture(&self) -> Option<(u32, u32)> {
+    /// Returns the maximum size in pixels of the preview image that is shown while a kernel runs, or `None` if there is
+    /// no preview.
+    fn preview_size(&self) -> Option<(u32, u32)> {
         None
     }
 
-    /// Shows a part of that picture.
-    fn show(&mut self, _piece: Piece) {}
+    /// Updates a region of the preview image.
+    fn show_preview(&mut self, _patch: PreviewPatch) {}
 
-    /// Returns where the output of commands is printed, if anywhere. Called once.
-    fn console(&mut self) -> Option<(Box<dyn Console>, BacklogLimits)> {
+    /// Returns the console that command output is printed to, if any. Called once.
+    fn take_console(&mut self) -> Option<(Box<dyn Console>, BacklogLimits)> {
         None
     }
 
-    /// Takes a command's task before it is printed, and again in the next process if that is interrupted. Returns a line to
-    /// print instead of its stdout.
-    fn prepare(&mut self, _task: &TaskRecord, _spool: &Spool) -> io::Result<Option<Vec<u8>>> {
+    /// Called before the output of a command's task is printed, and again by the next process if printing is
+    /// interrupted. May return a line to print instead of the task's stdout.
+    fn prepare_output(&mut self, _task: &TaskRecord, _spool: &Spool) -> io::Result<Option<Vec<u8>>> {
         Ok(None)
     }
 
-    /// Returns true if a result that cannot be written is left to a later process. Otherwise its task fails.
+    /// Returns true if a result that cannot be written is kept for a later process. Otherwise, its task fails.
     fn can_deliver_later(&self) -> bool {
         true
     }
 }
 
-/// Place where the results of one job go.
+/// The destination for the results of one job.
 pub(crate) trait JobSink: Send {
-    /// Puts the files that a task has left in their places. Only for jobs that commit; `ended` follows. Returns the
-    /// description of a collision with another task, which fails this one.
+    /// Moves a task's output files to their destinations. Called before [`JobSink::on_task_finished`], and only for
+    /// jobs that commit outputs.
+    ///
+    /// Returns an error message if an output collides with that of another task, which fails this task.
     fn commit(&mut self, _task: TaskId) -> io::Result<Option<String>> {
         Ok(None)
     }
 
-    /// Takes a task that has ended at that time, in ms since 1970. An error ends the batch.
-    fn ended(&mut self, end: TaskEnd, at_ms: u64, reporter: &mut dyn Reporter) -> io::Result<()>;
+    /// Handles a task that finished at `at_ms`, in milliseconds since the Unix epoch. An error aborts the batch.
+    fn on_task_finished(
+        &mut self,
+        outcome: TaskOutcome,
+        at_ms: u64,
+        reporter: &mut dyn ResultReporter,
+    ) -> io::Result<()>;
 
-    /// Returns the sink of a command, whose tasks are reported when it is their turn to be printed.
+    /// Downcasts to a [`CommandSink`], whose tasks are reported only when their output is printed.
     fn as_command(&mut self) -> Option<&mut CommandSink> {
         None
     }
 
-    /// Returns the values of a task that is under way.
-    fn values(&self, _index: u32) -> Vec<Vec<u8>> {
+    /// Returns the values of a task that has not been reported yet.
+    fn task_values(&self, _index: u32) -> Vec<Vec<u8>> {
         Vec::new()
     }
 
-    /// Forgets the end and the result of a task that runs again. Only for commands.
+    /// Discards the outcome and the result of a task that runs again. Applies only to commands.
     fn reopen(&mut self, _task: TaskId) {}
 
-    /// Replaces the names of the batch's hosts, after one was added.
+    /// Updates the batch's host names after a host was added.
     fn set_hosts(&mut self, _hosts: &Arc<[String]>) {}
 
-    /// Ends the output: no more tasks come. `complete` is true if every task was told, and false if the batch was given up before.
-    fn finish(&mut self, complete: bool, reporter: &mut dyn Reporter) -> io::Result<Option<SinkReport>>;
+    /// Finalizes the job's output. `is_complete` is false if the batch was stopped before all tasks had finished.
+    fn finish(&mut self, is_complete: bool, reporter: &mut dyn ResultReporter) -> io::Result<Option<SinkReport>>;
 }
 
-/// Message to the thread.
-pub(crate) enum Announcement {
-    Begun(AttemptId, TaskId),
-    Discarded(AttemptId),
-    /// Time to show what running attempts have written.
+/// A message from the driver to the sink thread.
+pub(crate) enum SinkCommand {
+    AttemptStarted(AttemptId, TaskId),
+    AttemptDiscarded(AttemptId),
+    /// Print the new output of running attempts.
     Poll,
-    /// A task has run well, so that its files are put in their places.
+    /// Commit the output files of a task that has succeeded.
     Commit(TaskId),
-    /// A task has ended at that time, in ms since 1970. Its result is in the spool.
-    Ended(TaskEnd, u64),
-    /// A task that had ended runs again.
+    /// A task finished at the given time, in milliseconds since the Unix epoch. Its result is in the spool.
+    TaskFinished(TaskOutcome, u64),
+    /// A finished task runs again.
     Reopen(TaskId),
-    /// The batch has these hosts now.
-    Hosts(Arc<[String]>),
-    /// No more tasks follow, so that the outputs are ended.
-    Finish(Finish),
+    /// The batch's list of hosts has changed.
+    SetHosts(Arc<[String]>),
+    /// No more tasks follow, so finalize the outputs.
+    Finish(FinishOptions),
 }
 
 #[derive(Clone, Copy)]
-pub(crate) struct Finish {
+pub(crate) struct FinishOptions {
     /// False if the batch was stopped early.
     pub(crate) is_complete: bool,
     /// True if a resume would run the tasks that were cancelled with the batch.
     pub(crate) is_resumable: bool,
 }
 
-/// Message from the thread.
+/// A message from the sink thread to the driver.
 #[derive(Debug)]
 pub(crate) enum SinkEvent {
-    /// The outcome of [`JobSink::commit`].
-    Committed { task: TaskId, outcome: io::Result<Option<String>> },
-    /// The previous result of a task that runs again is gone.
+    /// The result of [`JobSink::commit`].
+    Committed { task: TaskId, result: io::Result<Option<String>> },
+    /// The previous result of a reopened task has been removed.
     Reopened(TaskId),
     /// [`SinkThread::backpressure`] may have changed.
     BacklogChanged,
-    /// Output cannot be written, and is left to the next process. Files are still committed.
+    /// Output cannot be written, and is kept for the next process. Files are still committed.
     Stalled(io::Error),
-    /// The thread has ended. If nothing can be written any more, this comes early, with the error.
-    Ended(io::Result<Vec<SinkReport>>),
+    /// The thread has exited, either after finalizing the outputs or because an error prevents further writes.
+    Exited(io::Result<Vec<SinkReport>>),
 }
 
-/// State of the thread that its handle can use even while the thread is blocked.
-struct Shared {
+/// State that [`SinkThread`] can access even while the sink thread is blocked.
+struct SinkThreadShared {
     /// `None` if nothing is printed.
-    backlog: Option<Mutex<Backlog>>,
+    backlog: Option<Mutex<OutputBacklog>>,
     is_stopped: AtomicBool,
-    /// True once the thread has exited, unless it was in the middle of some output.
-    is_output_whole: AtomicBool,
+    /// Set when the thread exits, unless it stopped in the middle of a task's output.
+    is_output_complete: AtomicBool,
 }
 
-/// The unprinted output of running attempts.
+/// A handle for checking how much output of running attempts is still unprinted.
 #[derive(Clone)]
-pub(crate) struct LiveBacklog(Arc<Shared>);
+pub(crate) struct LiveBacklog(Arc<SinkThreadShared>);
 
 impl LiveBacklog {
-    /// Returns true if no more should be received for now.
+    /// Returns true if the driver should slow down receiving output.
     pub(crate) fn is_full(&self) -> bool {
-        self.0.backlog.as_ref().is_some_and(|backlog| lock(backlog).has_too_many_lines())
+        self.0.backlog.as_ref().is_some_and(|backlog| lock(backlog).exceeds_live_limit())
     }
 }
 
-/// Handle of the running thread.
+/// The driver's handle to the sink thread.
 pub(crate) struct SinkThread {
-    announcements: mpsc::UnboundedSender<Vec<Announcement>>,
-    /// Announcements that are sent next, together: waking the thread costs more than an announcement.
-    outbox: Vec<Announcement>,
+    commands: mpsc::UnboundedSender<Vec<SinkCommand>>,
+    /// Commands that the next flush sends together, because waking the thread costs more than handling a command.
+    outbox: Vec<SinkCommand>,
     events: mpsc::UnboundedReceiver<SinkEvent>,
-    /// True if the output of attempts is printed while they run.
-    follows: bool,
+    /// True if output is printed while the attempts are still running.
+    is_live: bool,
     spool: Spool,
-    shared: Arc<Shared>,
-    /// See [`Reporter::can_deliver_later`].
+    shared: Arc<SinkThreadShared>,
+    /// See [`ResultReporter::can_deliver_later`].
     pub(crate) can_deliver_later: bool,
 }
 
 impl SinkThread {
-    /// Starts the thread with a sink for each job, in the jobs' order.
+    /// Starts the sink thread. `sinks` has one sink per job, in job order.
     pub(crate) fn start(
         sinks: Vec<Box<dyn JobSink>>,
-        reporter: Box<dyn Reporter>,
-        printer: Option<(Printer, BacklogLimits)>,
+        reporter: Box<dyn ResultReporter>,
+        printer: Option<(OutputPrinter, BacklogLimits)>,
         directory: &BatchDir,
     ) -> io::Result<Self> {
-        // Both queues are bounded by the number of open tasks.
-        let (announcements, announced) = mpsc::unbounded_channel();
-        let (sender, events) = mpsc::unbounded_channel();
+        // The number of unreported tasks bounds both queues.
+        let (commands, command_receiver) = mpsc::unbounded_channel();
+        let (event_sender, events) = mpsc::unbounded_channel();
         let (printer, limits) = printer.unzip();
-        let follows = printer.as_ref().is_some_and(Printer::is_live);
+        let is_live = printer.as_ref().is_some_and(OutputPrinter::is_live);
         let can_deliver_later = reporter.can_deliver_later();
-        let backlog = limits.map(|limits| Mutex::new(Backlog::new(limits)));
-        let shared = Arc::new(Shared { backlog, is_stopped: false.into(), is_output_whole: false.into() });
-        let delivery = Delivery::new(sinks, reporter, printer, directory.spool(), Arc::clone(&shared), sender);
-        directory.system().spawn_thread("sink", Box::pin(delivery.run(announced)))?;
-        Ok(Self {
-            announcements,
-            outbox: Vec::new(),
-            events,
-            follows,
-            spool: directory.spool(),
-            shared,
-            can_deliver_later,
-        })
+        let backlog = limits.map(|limits| Mutex::new(OutputBacklog::new(limits)));
+        let shared = Arc::new(SinkThreadShared { backlog, is_stopped: false.into(), is_output_complete: false.into() });
+        let delivery =
+            DeliveryLoop::new(sinks, reporter, printer, directory.spool(), Arc::clone(&shared), event_sender);
+        directory.system().spawn_thread("sink", Box::pin(delivery.run(command_receiver)))?;
+        Ok(Self { commands, outbox: Vec::new(), events, is_live, spool: directory.spool(), shared, can_deliver_later })
     }
 
     /// Returns true if the output of tasks is printed.
-    pub(crate) fn prints(&self) -> bool {
+    pub(crate) fn has_printer(&self) -> bool {
         self.shared.backlog.is_some()
     }
 
-    /// Returns the tasks that must wait for unprinted output. `slots` counts the slots of all workers.
-    pub(crate) fn backpressure(&self, slots: &dyn Fn() -> usize) -> Backpressure {
-        self.shared.backlog.as_ref().map_or(Backpressure::Off, |backlog| lock(backlog).backpressure(slots))
+    /// Returns which tasks must not start until more output is printed. `total_slots` counts the slots of all workers.
+    pub(crate) fn backpressure(&self, total_slots: &dyn Fn() -> usize) -> Backpressure {
+        self.shared.backlog.as_ref().map_or(Backpressure::Off, |backlog| lock(backlog).backpressure(total_slots))
     }
 
     /// Returns `None` unless the output of running attempts is printed.
     pub(crate) fn live_backlog(&self) -> Option<LiveBacklog> {
-        self.follows.then(|| LiveBacklog(Arc::clone(&self.shared)))
+        self.is_live.then(|| LiveBacklog(Arc::clone(&self.shared)))
     }
 
-    /// Ends all backpressure, so that the outcomes of stopped tasks arrive in time.
+    /// Disables backpressure, so that the outcomes of stopped tasks arrive in time.
     pub(crate) fn lift_limits(&self) {
         self.shared.backlog.iter().for_each(|backlog| lock(backlog).lift_limits());
     }
 
-    /// Announces that an attempt at a task begins.
-    pub(crate) fn begun(&mut self, attempt: AttemptId, task: TaskId) {
-        if self.follows {
-            self.announce(Announcement::Begun(attempt, task));
+    pub(crate) fn on_attempt_started(&mut self, attempt: AttemptId, task: TaskId) {
+        if self.is_live {
+            self.enqueue(SinkCommand::AttemptStarted(attempt, task));
         }
     }
 
-    /// Deletes what an attempt wrote. If running attempts are printed, the rest of it is printed first.
+    /// Deletes the output of an attempt. If output is printed live, the remaining output is printed first.
     pub(crate) fn discard(&mut self, attempt: AttemptId) {
-        match self.follows {
-            true => self.announce(Announcement::Discarded(attempt)),
+        match self.is_live {
+            true => self.enqueue(SinkCommand::AttemptDiscarded(attempt)),
             false => self.spool.discard(attempt),
         }
     }
 
-    /// Prints the new lines of running attempts, if they are followed.
+    /// Prints the new lines of running attempts, if output is printed live.
     pub(crate) fn poll(&mut self) {
-        if self.follows {
-            self.announce(Announcement::Poll);
+        if self.is_live {
+            self.enqueue(SinkCommand::Poll);
         }
     }
 
-    /// Counts a result in the spool as unprinted. Counting it again changes nothing.
-    pub(crate) fn count_result(&self, task: TaskId) {
+    /// Counts a result in the spool as unprinted. This is idempotent.
+    pub(crate) fn add_to_backlog(&self, task: TaskId) {
         if let Some(backlog) = &self.shared.backlog {
             let bytes = self.spool.result_bytes(task);
             lock(backlog).add(task, bytes);
         }
     }
 
-    /// Queues an announcement until [`SinkThread::send_out`] is called.
-    pub(crate) fn announce(&mut self, announcement: Announcement) {
-        if let Announcement::Commit(task) | Announcement::Ended(TaskEnd { task, has_result: true, .. }, _) =
-            announcement
+    /// Queues a command until [`SinkThread::flush`] is called.
+    pub(crate) fn enqueue(&mut self, command: SinkCommand) {
+        if let SinkCommand::Commit(task) | SinkCommand::TaskFinished(TaskOutcome { task, has_result: true, .. }, _) =
+            command
         {
-            self.count_result(task);
+            self.add_to_backlog(task);
         }
-        self.outbox.push(announcement);
+        self.outbox.push(command);
     }
 
-    /// Sends the queued announcements to the thread.
-    pub(crate) fn send_out(&mut self) {
+    /// Sends the queued commands to the sink thread.
+    pub(crate) fn flush(&mut self) {
         if !self.outbox.is_empty() {
-            // Sending fails only if the thread has failed, and it has reported that.
-            let _ = self.announcements.send(std::mem::take(&mut self.outbox));
+            // Sending fails only if the thread has failed, in which case it has already reported its error.
+            let _ = self.commands.send(std::mem::take(&mut self.outbox));
         }
     }
 
-    /// Ends the thread without finishing the outputs. What a slow reader does not take is left to the next process.
+    /// Shuts down the thread without finalizing the outputs. Output that a slow reader does not consume in time is kept
+    /// for the next process.
     pub(crate) async fn close(&mut self) {
-        self.send_out();
+        self.flush();
         if timeout(CLOSE_TIMEOUT, self.join()).await.is_err() {
             self.shared.is_stopped.store(true, Ordering::Relaxed);
             self.join().await;
         }
     }
 
-    /// Stops printing, so that the cursors are exact. Returns false if that was in the middle of some output.
+    /// Stops printing, so that the print cursors are exact. Returns false if it stopped in the middle of a task's
+    /// output.
     pub(crate) async fn stop_printing(&mut self) -> bool {
-        if !self.prints() {
+        if !self.has_printer() {
             return true;
         }
         self.shared.is_stopped.store(true, Ordering::Relaxed);
-        timeout(STOP_TIMEOUT, self.join()).await.is_ok() && self.shared.is_output_whole.load(Ordering::Relaxed)
+        timeout(STOP_TIMEOUT, self.join()).await.is_ok() && self.shared.is_output_complete.load(Ordering::Relaxed)
     }
 
     /// Closes the channel to the thread, and waits until the thread has exited.
     async fn join(&mut self) {
-        self.announcements = mpsc::unbounded_channel().0;
+        self.commands = mpsc::unbounded_channel().0;
         while self.events.recv().await.is_some() {}
     }
 
-    /// Waits for the thread's next message. If the thread has panicked there is none, and the bug ends titan.
-    pub(crate) async fn next(&mut self) -> SinkEvent {
+    /// Waits for the thread's next event. Never returns if the thread has panicked, because the panic terminates the
+    /// process.
+    pub(crate) async fn next_event(&mut self) -> SinkEvent {
         match self.events.recv().await {
             Some(event) => event,
             None => future::pending().await,
@@ -321,7 +330,7 @@ impl SinkThread {
     }
 }
 
-/// Returns true if other files will fare no better than the one that had this error.
+/// Returns true if the error affects the whole disk, so that writing other files would fail too.
 pub(crate) fn is_disk_unwritable(error: &io::Error) -> bool {
     matches!(
         error.kind(),

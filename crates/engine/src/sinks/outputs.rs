@@ -1,4 +1,5 @@
-//! The output files of kernels. They are written under temporary names beside their destinations until they are committed.
+//! The output files of kernels. Each is written to a temporary file next to its destination, and renamed when it is
+//! committed.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufWriter, Write};
@@ -11,224 +12,243 @@ use std::time::{Duration, Instant};
 use rustix::fs::{Access, OFlags};
 use rustix::io::Errno;
 use titan_collections::SortedMap;
-use titan_config::paths::{at, folder_of, named, temporary_beside};
-use titan_manager::journal::{NoteKind, Remark};
+use titan_config::paths::{error_with_path, parent_dir, resolve_path, sibling_temp_path};
+use titan_manager::journal::{OutputCaveat, OutputNoteKind};
 use titan_platform::sync::lock;
-use titan_project::commit::{ChangeSet, Declared, NewFile, follow_symlink};
+use titan_project::commit::{ChangeSet, OutputDeclaration, StagedFile, follow_symlink};
 use titan_project::files::contents::content_at;
 use titan_proto::files::escape_glob;
-use titan_spec::batch::job::Target;
-use titan_spec::paths::bytes_of;
-use titan_store::steady::Steady;
-use titan_store::temporaries::Temporaries;
+use titan_spec::batch::job::OutputTarget;
+use titan_spec::paths::path_to_bytes;
+use titan_store::incremental_sync::IncrementalSyncFile;
+use titan_store::temp_files::TempFileRegistry;
 
-use super::video::Encoder;
-use crate::image_format::Format;
+use super::video::VideoEncoder;
+use crate::image_format::ImageFormat;
 
-/// Bytes gathered before a write.
+/// Size of the write buffer of each output.
 const BUFFER_BYTES: usize = 256 << 10;
-/// Time between two looks whether a pipe is read.
-const READER_SPAN: Duration = Duration::from_millis(20);
+/// How often to retry a pipe that is full or has no reader.
+const READER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The outputs of a batch. Clones share the same outputs.
+/// The outputs of one kernel run. Clones share the same files.
 #[derive(Clone)]
-pub struct Outputs {
-    targets: SortedMap<String, Target>,
-    /// Folder that their paths are relative to.
-    folder: PathBuf,
-    batch: String,
-    temporaries: Temporaries,
-    written: Arc<Mutex<Vec<Written>>>,
-    /// Place of what isn't to be a file, until it is taken.
+pub struct KernelOutputs {
+    targets: SortedMap<String, OutputTarget>,
+    /// The directory that the targets' paths are relative to.
+    base_dir: PathBuf,
+    batch_id: String,
+    temp_files: TempFileRegistry,
+    pending: Arc<Mutex<Vec<PendingOutput>>>,
+    /// The writer for an output that goes to stdout. `None` once it has been handed out.
     stdout: Arc<Mutex<Option<Box<dyn Write + Send>>>>,
 }
 
-struct Written {
-    temporary: PathBuf,
-    target: PathBuf,
-    /// The target as a person named it.
-    named_as: PathBuf,
-    /// The program that writes the file.
-    encoder: Option<Encoder>,
+/// An output file that has not been committed yet.
+struct PendingOutput {
+    temp_path: PathBuf,
+    destination: PathBuf,
+    /// The destination as the user specified it.
+    display_path: PathBuf,
+    /// The ffmpeg process that writes the file, if it is a video.
+    encoder: Option<VideoEncoder>,
 }
 
-impl Outputs {
-    /// Takes the targets by the name of their option.
+impl KernelOutputs {
+    /// `targets` is keyed by the name of the output's option.
     pub(crate) fn new(
-        targets: SortedMap<String, Target>,
-        folder: PathBuf,
-        batch: String,
-        temporaries: Temporaries,
+        targets: SortedMap<String, OutputTarget>,
+        base_dir: PathBuf,
+        batch_id: String,
+        temp_files: TempFileRegistry,
         stdout: Option<Box<dyn Write + Send>>,
     ) -> Self {
-        Self { targets, folder, batch, temporaries, written: Arc::default(), stdout: Arc::new(Mutex::new(stdout)) }
+        Self { targets, base_dir, batch_id, temp_files, pending: Arc::default(), stdout: Arc::new(Mutex::new(stdout)) }
     }
 
-    /// Completes the files for a commit. See [`titan_manager::journal::PlacedFile`] for `anchor`.
-    pub(crate) fn finish(&self, anchor: u32) -> io::Result<ChangeSet> {
+    /// Finalizes the files, and returns the changes to commit. See [`titan_manager::journal::CommittedFile`] for
+    /// `anchor_len`.
+    pub(crate) fn finish(&self, anchor_len: u32) -> io::Result<ChangeSet> {
         let mut changes = ChangeSet::default();
-        for Written { temporary, target, named_as, encoder } in std::mem::take(&mut *lock(&self.written)) {
-            let convert = |()| Format::of(&named_as).map_or(Ok(()), |format| format.convert(&temporary));
+        for PendingOutput { temp_path, destination, display_path, encoder } in std::mem::take(&mut *lock(&self.pending))
+        {
+            let convert =
+                |()| ImageFormat::from_path(&display_path).map_or(Ok(()), |format| format.convert(&temp_path));
             let content =
-                encoder.map_or(Ok(()), Encoder::finish).and_then(convert).and_then(|()| content_at(&temporary));
-            let content = content.map_err(|error| named(&named_as, &error))?;
-            let declared = Declared::ByName;
-            changes.files.push(NewFile { temporary, path: named_as, destination: target, anchor, content, declared });
+                encoder.map_or(Ok(()), VideoEncoder::finish).and_then(convert).and_then(|()| content_at(&temp_path));
+            let content = content.map_err(|error| error_with_path(&display_path, &error))?;
+            let declaration = OutputDeclaration::ByName;
+            changes.files.push(StagedFile {
+                temp_path,
+                path: display_path,
+                destination,
+                anchor_len,
+                content,
+                declaration,
+            });
         }
         for target in self.targets.values() {
-            if let Target::Folder(directory) = target {
-                let pattern = escape_glob(bytes_of(directory.components().as_path()));
-                changes.notes.push((pattern, NoteKind::Remark(Remark::Collection)));
+            if let OutputTarget::Directory(dir) = target {
+                let pattern = escape_glob(path_to_bytes(dir.components().as_path()));
+                changes.notes.push((pattern, OutputNoteKind::Caveat(OutputCaveat::Collection)));
             }
         }
         Ok(changes)
     }
 
-    /// Deletes what was written, without giving it a place.
-    pub(crate) fn abandon(&self) {
-        for file in std::mem::take(&mut *lock(&self.written)) {
+    /// Deletes the temporary files without committing them.
+    pub(crate) fn discard(&self) {
+        for file in std::mem::take(&mut *lock(&self.pending)) {
             if let Some(encoder) = file.encoder {
-                encoder.abandon();
+                encoder.kill();
             }
-            let _ = fs::remove_file(&file.temporary);
-            self.temporaries.forget(&file.temporary);
+            let _ = fs::remove_file(&file.temp_path);
+            self.temp_files.unregister(&file.temp_path);
         }
     }
 
-    /// Makes a film's file, and starts its encoder.
-    fn create_film(&self, named_as: &Path) -> io::Result<Box<dyn Write + Send>> {
-        drop(self.create_file(named_as)?);
-        let mut written = lock(&self.written);
-        let file = written.last_mut().expect("it was made just now");
-        let (encoder, frames) = Encoder::start(named_as, &file.temporary).map_err(|error| named(named_as, &error))?;
+    /// Creates the file for a video, and starts its encoder.
+    fn create_video(&self, display_path: &Path) -> io::Result<Box<dyn Write + Send>> {
+        drop(self.create_file(display_path)?);
+        let mut pending = lock(&self.pending);
+        let file = pending.last_mut().expect("create_file has added an entry");
+        let (encoder, frames) = VideoEncoder::start(display_path, &file.temp_path)
+            .map_err(|error| error_with_path(display_path, &error))?;
         file.encoder = Some(encoder);
         Ok(Box::new(BufWriter::with_capacity(BUFFER_BYTES, frames)))
     }
 
-    fn create_file(&self, named_as: &Path) -> io::Result<Box<dyn Write + Send>> {
-        let target = follow_symlink(&at(&self.folder, named_as));
-        // Two processes may download the same batch concurrently.
-        let number = lock(&self.written).len();
-        let process = std::process::id();
-        let temporary = temporary_beside(&target, &self.batch, &format!("-{number}-{process}"));
-        let make = || OpenOptions::new().write(true).create_new(true).open(&temporary);
-        let file = self.temporaries.make(&temporary, make).map_err(|error| named(named_as, &error))?;
-        if let Ok(before) = fs::metadata(&target) {
-            file.set_permissions(before.permissions()).map_err(|error| named(named_as, &error))?;
+    fn create_file(&self, display_path: &Path) -> io::Result<Box<dyn Write + Send>> {
+        let destination = follow_symlink(&resolve_path(&self.base_dir, display_path));
+        // The name includes the process ID, because two processes may download the same batch concurrently.
+        let file_index = lock(&self.pending).len();
+        let pid = std::process::id();
+        let temp_path = sibling_temp_path(&destination, &self.batch_id, &format!("-{file_index}-{pid}"));
+        let open_new = || OpenOptions::new().write(true).create_new(true).open(&temp_path);
+        let file =
+            self.temp_files.create(&temp_path, open_new).map_err(|error| error_with_path(display_path, &error))?;
+        if let Ok(existing) = fs::metadata(&destination) {
+            file.set_permissions(existing.permissions()).map_err(|error| error_with_path(display_path, &error))?;
         }
-        let folder = folder_of(&target).to_owned();
-        lock(&self.written).push(Written { temporary, target, named_as: named_as.to_owned(), encoder: None });
-        Ok(Box::new(BufWriter::with_capacity(BUFFER_BYTES, Steady::new(file, folder, 0))))
+        let parent = parent_dir(&destination).to_owned();
+        lock(&self.pending).push(PendingOutput {
+            temp_path,
+            destination,
+            display_path: display_path.to_owned(),
+            encoder: None,
+        });
+        Ok(Box::new(BufWriter::with_capacity(BUFFER_BYTES, IncrementalSyncFile::new(file, parent, 0))))
     }
 }
 
-impl kernels::Outputs for Outputs {
+impl kernels::OutputFactory for KernelOutputs {
     fn create(&mut self, output: &str, file: Option<&str>) -> io::Result<Box<dyn Write + Send>> {
         let target =
             self.targets.get(output).ok_or_else(|| io::Error::other(format!("output option --{output} is not set")))?;
         match (target, file) {
-            (Target::Stdout, None) => {
+            (OutputTarget::Stdout, None) => {
                 let stdout = lock(&self.stdout).take();
                 let stdout = stdout
                     .ok_or_else(|| io::Error::other(format!("the output for --{output} has already been written")))?;
                 Ok(Box::new(BufWriter::with_capacity(BUFFER_BYTES, stdout)))
             }
-            (Target::File(path), None) if is_special(&at(&self.folder, path)) => {
-                Ok(Special::at(&at(&self.folder, path)))
+            (OutputTarget::File(path), None) if is_special_file(&resolve_path(&self.base_dir, path)) => {
+                Ok(SpecialFile::buffered(&resolve_path(&self.base_dir, path)))
             }
-            (Target::File(path), None) => self.create_file(path),
-            (Target::Film(path), None) => self.create_film(path),
-            (Target::Folder(folder), Some(name)) => {
-                if folder.is_relative() {
-                    titan_config::paths::check_project(&self.folder)?;
+            (OutputTarget::File(path), None) => self.create_file(path),
+            (OutputTarget::Video(path), None) => self.create_video(path),
+            (OutputTarget::Directory(dir), Some(name)) => {
+                if dir.is_relative() {
+                    titan_config::paths::check_project_exists(&self.base_dir)?;
                 }
-                fs::create_dir_all(at(&self.folder, folder)).map_err(|error| named(folder, &error))?;
-                self.create_file(&folder.join(name))
+                fs::create_dir_all(resolve_path(&self.base_dir, dir)).map_err(|error| error_with_path(dir, &error))?;
+                self.create_file(&dir.join(name))
             }
             _ => Err(io::Error::other(format!("--{output} does not support this type of output"))),
         }
     }
 }
 
-/// Writes a small file beside a batch's outputs, whole or not at all. If the path is a link, the file that it leads to is replaced. The reader of
-/// a pipe is waited for as long as `patience` lasts, and again after each part that it takes.
-pub fn write_whole(path: &Path, batch: &str, bytes: &[u8], patience: Duration) -> io::Result<()> {
-    if is_special(path) {
-        return write_patiently(path, bytes, patience).map_err(|error| named(path, &error));
+/// Atomically writes a small file that accompanies a batch's outputs. If `path` is a symlink, its target is replaced.
+///
+/// Devices and pipes are written in place. Writing fails if the reader makes no progress for `timeout`.
+pub fn write_atomically(path: &Path, batch_id: &str, bytes: &[u8], timeout: Duration) -> io::Result<()> {
+    if is_special_file(path) {
+        return write_special_file(path, bytes, timeout).map_err(|error| error_with_path(path, &error));
     }
-    let place = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-    let temporary = temporary_beside(&place, batch, &format!("-0-{}", std::process::id()));
-    let written = fs::write(&temporary, bytes).and_then(|()| fs::rename(&temporary, &place));
-    written.map_err(|error| {
-        let _ = fs::remove_file(&temporary);
-        named(path, &error)
+    let destination = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+    let temp_path = sibling_temp_path(&destination, batch_id, &format!("-0-{}", std::process::id()));
+    let result = fs::write(&temp_path, bytes).and_then(|()| fs::rename(&temp_path, &destination));
+    result.map_err(|error| {
+        let _ = fs::remove_file(&temp_path);
+        error_with_path(path, &error)
     })
 }
 
-/// Writes into a device or a pipe, which may have no reader, or one that reads nothing.
-fn write_patiently(path: &Path, bytes: &[u8], patience: Duration) -> io::Result<()> {
+/// Writes to a device or a pipe without blocking indefinitely, even if it has no reader or the reader is stuck.
+fn write_special_file(path: &Path, bytes: &[u8], timeout: Duration) -> io::Result<()> {
     let is_pipe = fs::metadata(path)?.file_type().is_fifo();
-    let wait = |error: io::Error, since: Instant| {
-        // Nobody has opened the pipe for reading, or it is full.
-        let is_unread = is_pipe && error.raw_os_error() == Some(Errno::NXIO.raw_os_error());
+    let wait_or_fail = |error: io::Error, last_progress: Instant| {
+        // A non-blocking open fails with `ENXIO` if the pipe has no reader.
+        let has_no_reader = is_pipe && error.raw_os_error() == Some(Errno::NXIO.raw_os_error());
         match error.kind() {
             io::ErrorKind::Interrupted => return Ok(()),
             io::ErrorKind::WouldBlock => {}
-            _ if is_unread => {}
+            _ if has_no_reader => {}
             _ => return Err(error),
         }
-        if since.elapsed() >= patience {
+        if last_progress.elapsed() >= timeout {
             return Err(io::Error::other("timed out waiting for a process to read from the pipe"));
         }
-        thread::sleep(READER_SPAN);
+        thread::sleep(READER_POLL_INTERVAL);
         Ok(())
     };
     let mut options = OpenOptions::new();
     options.write(true).custom_flags((OFlags::NONBLOCK | OFlags::NOCTTY).bits().cast_signed());
-    let mut since = Instant::now();
+    let mut last_progress = Instant::now();
     let mut file = loop {
         match options.open(path) {
             Ok(file) => break file,
-            Err(error) => wait(error, since)?,
+            Err(error) => wait_or_fail(error, last_progress)?,
         }
     };
     let mut rest = bytes;
     while !rest.is_empty() {
         match file.write(rest) {
-            Ok(length) => (since, rest) = (Instant::now(), &rest[length..]),
-            Err(error) => wait(error, since)?,
+            Ok(length) => (last_progress, rest) = (Instant::now(), &rest[length..]),
+            Err(error) => wait_or_fail(error, last_progress)?,
         }
     }
     Ok(())
 }
 
-/// True for something at which a reader has to wait: a pipe or a socket.
+/// Returns true for a pipe or a socket, where a reader may be waiting for data.
 pub fn is_stream(path: &Path) -> bool {
-    fs::metadata(path).is_ok_and(|data| data.file_type().is_fifo() || data.file_type().is_socket())
+    fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_fifo() || metadata.file_type().is_socket())
 }
 
-/// True for a device or a pipe. These are written as they are, never replaced.
-fn is_special(path: &Path) -> bool {
-    fs::metadata(path).is_ok_and(|data| !data.is_file() && !data.is_dir())
+/// Returns true for a device, pipe or socket. These are written in place, never replaced.
+fn is_special_file(path: &Path) -> bool {
+    fs::metadata(path).is_ok_and(|metadata| !metadata.is_file() && !metadata.is_dir())
 }
 
-/// A device or a pipe. It is opened at the first write, since opening a pipe waits for its reader.
-struct Special {
+/// A device or a pipe. It is opened on the first write, because opening a pipe blocks until it has a reader.
+struct SpecialFile {
     path: PathBuf,
     file: Option<File>,
 }
 
-impl Special {
-    fn at(path: &Path) -> Box<dyn Write + Send> {
+impl SpecialFile {
+    fn buffered(path: &Path) -> Box<dyn Write + Send> {
         Box::new(BufWriter::with_capacity(BUFFER_BYTES, Self { path: path.to_owned(), file: None }))
     }
 }
 
-impl Write for Special {
+impl Write for SpecialFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.file.is_none() {
-            let opened = OpenOptions::new().write(true).open(&self.path);
-            self.file = Some(opened.map_err(|error| named(&self.path, &error))?);
+            let result = OpenOptions::new().write(true).open(&self.path);
+            self.file = Some(result.map_err(|error| error_with_path(&self.path, &error))?);
         }
         self.file.as_mut().map_or(Ok(0), |file| file.write(bytes))
     }
@@ -255,34 +275,39 @@ pub enum TargetError {
     NotWritable { path: PathBuf, source: Errno },
 }
 
-/// Checks that an output could be written there, before anything is done for it. Its path is relative to `folder`.
-pub fn check(target: &Target, folder: &Path) -> Result<(), TargetError> {
+/// Checks that an output can be written to `target`, before any work is done. The target's path is relative to
+/// `base_dir`.
+pub fn check_target(target: &OutputTarget, base_dir: &Path) -> Result<(), TargetError> {
     let Some(path) = target.path() else { return Ok(()) };
-    let place = folder.join(path);
+    let full_path = base_dir.join(path);
     match target {
-        Target::Folder(_) if path.as_os_str().is_empty() => Err(TargetError::EmptyName { kind: "directory" }),
+        OutputTarget::Directory(_) if path.as_os_str().is_empty() => Err(TargetError::EmptyName { kind: "directory" }),
         _ if path.as_os_str().is_empty() => Err(TargetError::EmptyName { kind: "file" }),
-        Target::Folder(_) if place.exists() => check_writable(&place, path),
-        Target::File(_) if is_special(&place) => Ok(()),
-        Target::File(_) | Target::Film(_) if place.is_dir() => Err(TargetError::IsDirectory(path.into())),
-        Target::File(_) | Target::Film(_) if path.file_name().is_none() => Err(TargetError::InvalidName(path.into())),
-        _ => check_writable(folder_of(&place), folder_of(path)),
+        OutputTarget::Directory(_) if full_path.exists() => check_writable(&full_path, path),
+        OutputTarget::File(_) if is_special_file(&full_path) => Ok(()),
+        OutputTarget::File(_) | OutputTarget::Video(_) if full_path.is_dir() => {
+            Err(TargetError::IsDirectory(path.into()))
+        }
+        OutputTarget::File(_) | OutputTarget::Video(_) if path.file_name().is_none() => {
+            Err(TargetError::InvalidName(path.into()))
+        }
+        _ => check_writable(parent_dir(&full_path), parent_dir(path)),
     }
 }
 
-/// Returns the same path for all ways to write it, whether something exists there or not.
-pub fn place_of(path: &Path) -> PathBuf {
-    let folder = fs::canonicalize(folder_of(path)).unwrap_or_else(|_| folder_of(path).to_owned());
-    fs::canonicalize(path).unwrap_or_else(|_| folder.join(path.file_name().unwrap_or_default()))
+/// Canonicalizes a path, which does not have to exist.
+pub fn canonical_path(path: &Path) -> PathBuf {
+    let parent = fs::canonicalize(parent_dir(path)).unwrap_or_else(|_| parent_dir(path).to_owned());
+    fs::canonicalize(path).unwrap_or_else(|_| parent.join(path.file_name().unwrap_or_default()))
 }
 
-/// Checks that files can be made in a folder, which messages call `shown`.
-fn check_writable(folder: &Path, shown: &Path) -> Result<(), TargetError> {
-    match fs::metadata(folder) {
-        Ok(metadata) if metadata.is_dir() => rustix::fs::access(folder, Access::WRITE_OK | Access::EXEC_OK)
-            .map_err(|source| TargetError::NotWritable { path: shown.into(), source }),
-        Ok(_) => Err(TargetError::NotDirectory(shown.into())),
-        Err(_) => Err(TargetError::MissingDirectory(shown.into())),
+/// Checks that files can be created in `dir`. Errors refer to the directory as `display_path`.
+fn check_writable(dir: &Path, display_path: &Path) -> Result<(), TargetError> {
+    match fs::metadata(dir) {
+        Ok(metadata) if metadata.is_dir() => rustix::fs::access(dir, Access::WRITE_OK | Access::EXEC_OK)
+            .map_err(|source| TargetError::NotWritable { path: display_path.into(), source }),
+        Ok(_) => Err(TargetError::NotDirectory(display_path.into())),
+        Err(_) => Err(TargetError::MissingDirectory(display_path.into())),
     }
 }
 
@@ -293,23 +318,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pipe_gets_all_if_somebody_reads_it_and_is_given_up_otherwise() {
-        let folder = tempfile::tempdir().unwrap();
-        let pipe = folder.path().join("pipe");
+    fn write_to_fifo_times_out_unless_it_has_reader() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let pipe = temp_dir.path().join("pipe");
         assert!(std::process::Command::new("mkfifo").arg(&pipe).status().unwrap().success());
-        let problem = write_whole(&pipe, "k3f9", b"x", Duration::ZERO).unwrap_err();
-        assert!(problem.to_string().ends_with("timed out waiting for a process to read from the pipe"), "{problem}");
-        // More than a pipe holds.
+        let error = write_atomically(&pipe, "k3f9", b"x", Duration::ZERO).unwrap_err();
+        assert!(error.to_string().ends_with("timed out waiting for a process to read from the pipe"), "{error}");
+        // More than the capacity of a pipe.
         let bytes = vec![7; 1 << 20];
         let reader = {
             let pipe = pipe.clone();
             thread::spawn(move || {
-                let mut read = Vec::new();
-                File::open(pipe).unwrap().read_to_end(&mut read).map(|_| read)
+                let mut received = Vec::new();
+                File::open(pipe).unwrap().read_to_end(&mut received).map(|_| received)
             })
         };
-        write_whole(&pipe, "k3f9", &bytes, Duration::MAX).unwrap();
+        write_atomically(&pipe, "k3f9", &bytes, Duration::MAX).unwrap();
         assert_eq!(reader.join().unwrap().unwrap(), bytes);
-        assert!(is_stream(&pipe) && !is_stream(folder.path()));
+        assert!(is_stream(&pipe) && !is_stream(temp_dir.path()));
     }
 }

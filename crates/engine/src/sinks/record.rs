@@ -1,62 +1,65 @@
-//! The record of an ended task, and its output.
+//! The record of a finished task, with access to its output.
 
 use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use titan_manager::{Lifecycle, TaskEnd};
-use titan_proto::capture::Channel;
-use titan_store::spool::{Spool, StoredResult, each_written};
+use titan_manager::{TaskLifecycle, TaskOutcome};
+use titan_proto::capture::CaptureChannel;
+use titan_store::spool::{Spool, StoredResult, for_each_output_record};
 
-use crate::tasks::Asked;
+use crate::tasks::TaskInvocation;
 
-/// All that is known of an ended task.
+/// Everything that is known about a finished task.
 #[derive(Debug, Clone)]
 pub struct TaskRecord {
-    pub end: TaskEnd,
-    /// Name of the host that ran it.
+    pub outcome: TaskOutcome,
+    /// Name of the host that ran the task.
     pub host: Option<String>,
-    /// Its values and its command.
-    pub asked: Asked,
-    /// Paths of the outputs that are in place, as a person would name them.
-    pub committed: Vec<PathBuf>,
-    /// Time of the end by this machine's clock, since 1970.
-    pub ended: Duration,
+    pub invocation: TaskInvocation,
+    /// Paths of the committed output files, as shown to the user.
+    pub output_paths: Vec<PathBuf>,
+    /// Time since the Unix epoch, according to the local clock.
+    pub finished_at: Duration,
 }
 
 impl TaskRecord {
-    /// Returns the number by which people know the task, from 1.
-    pub fn sequence(&self) -> u64 {
-        u64::from(self.end.task.index) + 1
+    /// Returns the task's 1-based number, as shown to the user.
+    pub fn number(&self) -> u64 {
+        u64::from(self.outcome.task.index) + 1
     }
 
     /// Returns how long the process ran.
-    pub fn wall(&self) -> Option<Duration> {
-        self.end.process.map(|process| Duration::from_micros(process.wall_us))
+    pub fn wall_time(&self) -> Option<Duration> {
+        self.outcome.process.map(|process| Duration::from_micros(process.wall_us))
     }
 
-    /// Returns when the process started, by this machine's clock: counted back from its end.
-    pub fn started(&self) -> Option<Duration> {
-        self.wall().map(|wall| self.ended.saturating_sub(wall))
+    /// Returns when the process started according to the local clock, by subtracting its wall time from `finished_at`.
+    pub fn started_at(&self) -> Option<Duration> {
+        self.wall_time().map(|wall_time| self.finished_at.saturating_sub(wall_time))
     }
 
-    /// Returns the name of the state in capitals.
-    pub fn state(&self) -> &'static str {
-        match self.end.state {
-            Lifecycle::Completed => "COMPLETED",
-            Lifecycle::Failed => "FAILED",
+    /// Returns the name of the task's final state in uppercase.
+    pub fn state_name(&self) -> &'static str {
+        match self.outcome.state {
+            TaskLifecycle::Completed => "COMPLETED",
+            TaskLifecycle::Failed => "FAILED",
             _ => "CANCELLED",
         }
     }
 
-    /// Opens what the task has left. None: it has left nothing.
-    pub fn open(&self, spool: &Spool) -> io::Result<Option<StoredResult>> {
-        if self.end.has_result { spool.open(self.end.task) } else { Ok(None) }
+    /// Opens the task's stored result. Returns `None` if it has none.
+    pub fn open_result(&self, spool: &Spool) -> io::Result<Option<StoredResult>> {
+        if self.outcome.has_result { spool.open(self.outcome.task) } else { Ok(None) }
     }
 
-    /// Passes what the task has written to stdout and stderr to `take`, piece by piece.
-    pub fn each_piece(&self, spool: &Spool, mut take: impl FnMut(Channel, &[u8]) -> io::Result<()>) -> io::Result<()> {
-        let Some(result) = self.open(spool)? else { return Ok(()) };
-        each_written(result, |channel, bytes| take(channel, bytes).map(|()| true))
+    /// Calls `on_chunk` for each chunk of the task's stdout and stderr.
+    pub fn for_each_output_chunk(
+        &self,
+        spool: &Spool,
+        mut on_chunk: impl FnMut(CaptureChannel, &[u8]) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let Some(result) = self.open_result(spool)? else { return Ok(()) };
+        for_each_output_record(result, |channel, bytes| on_chunk(channel, bytes).map(|()| true))
     }
 }

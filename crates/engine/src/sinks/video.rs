@@ -11,21 +11,21 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
-use titan_config::pattern::shell::for_paste;
+use titan_config::templates::shell::join_quoted;
 use titan_platform::sync::lock;
-use titan_spec::batch::job::RAW_VIDEO;
+use titan_spec::batch::job::RAW_VIDEO_EXTENSION;
 
-/// The program that encodes films.
+/// The program that encodes videos.
 pub const ENCODER: &str = "ffmpeg";
-/// Ends of the names of films, and the formats that the encoder has for them.
+/// Video file extensions, each with ffmpeg's name for the container format.
 const FORMATS: [(&str, &str); 5] =
     [("mp4", "mp4"), ("m4v", "mp4"), ("mkv", "matroska"), ("webm", "webm"), ("mov", "mov")];
 /// Filter that marks frames as BT.709. With output options instead, ffmpeg 7 and later would convert the colors.
-const TAG_COLORS: &str = "setparams=colorspace=bt709:color_primaries=bt709:color_trc=bt709:range=tv";
+const COLOR_TAG_FILTER: &str = "setparams=colorspace=bt709:color_primaries=bt709:color_trc=bt709:range=tv";
 /// Options for the pixel format that every player supports.
-const PIXEL_FORMAT: [&str; 2] = ["-pix_fmt", "yuv420p"];
-/// Encoders whose output browsers play, best first, with their options and the formats that can hold it. The defaults of all but
-/// libx264 have too low a bit rate.
+const PIXEL_FORMAT_ARGS: [&str; 2] = ["-pix_fmt", "yuv420p"];
+/// Codecs that browsers can play, best first, each with its options and the container formats that support it. The
+/// default bit rate is too low for all but libx264.
 const CODECS: [(&str, &[&str], &[&str]); 5] = [
     ("libx264", &[], &["mp4", "matroska", "mov"]),
     ("libvpx-vp9", &["-crf", "31", "-b:v", "0"], &["mp4", "matroska", "webm"]),
@@ -33,37 +33,43 @@ const CODECS: [(&str, &[&str], &[&str]); 5] = [
     ("libopenh264", &["-b:v", "20M"], &["mp4", "matroska", "mov"]),
     ("libvpx", &["-crf", "10", "-b:v", "20M"], &["matroska", "webm"]),
 ];
-/// Most bytes that are kept of what the encoder says.
-const MAX_SAID_BYTES: u64 = 1 << 10;
-/// Time in which an encoder that takes no more frames says why.
-const SAYING_SPAN: Duration = Duration::from_secs(5);
+/// Maximum number of bytes of ffmpeg's stderr to retain for an error message.
+const MAX_STDERR_BYTES: u64 = 1 << 10;
+/// How long to wait for ffmpeg's error message after it has stopped accepting frames.
+const STDERR_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the video file extension must be {} or .{RAW_VIDEO}", FORMATS.map(|(name, _)| format!(".{name}")).join(", "))]
-pub struct UnknownFormat;
+#[error("the video file extension must be {} or .{RAW_VIDEO_EXTENSION}", FORMATS.map(|(name, _)| format!(".{name}")).join(", "))]
+pub struct UnknownVideoFormat;
 
-/// Returns the encoder's format for a file.
-pub fn format_of(path: &Path) -> Result<&'static str, UnknownFormat> {
-    let end = path.extension().unwrap_or_default();
-    FORMATS.iter().find(|(name, _)| end.eq_ignore_ascii_case(name)).map(|(_, format)| *format).ok_or(UnknownFormat)
+/// Returns ffmpeg's name for the container format that matches the file's extension.
+pub fn container_format(path: &Path) -> Result<&'static str, UnknownVideoFormat> {
+    let extension = path.extension().unwrap_or_default();
+    FORMATS
+        .iter()
+        .find(|(known_extension, _)| extension.eq_ignore_ascii_case(known_extension))
+        .map(|(_, format)| *format)
+        .ok_or(UnknownVideoFormat)
 }
 
-/// Returns the command line that makes a film of the pictures in a folder, which are named 00001.png and so on. Later ones than `frames` are
-/// another film's.
-pub fn command(folder: &Path, fps: u32, frames: Option<u32>, film: &Path) -> String {
-    // ffmpeg takes a percent sign for the beginning of a number.
-    let folder = folder.as_os_str().as_bytes().split(|byte| *byte == b'%').collect::<Vec<_>>().join(&b"%%"[..]);
-    let pictures = [&folder[..], b"/%05d.png"].concat();
-    let words = |words: &[&str]| words.iter().map(|word| word.as_bytes().to_vec()).collect::<Vec<_>>();
-    let count = frames.map_or(Vec::new(), |frames| words(&["-frames:v", &frames.to_string()]));
-    let line = [
-        words(&[ENCODER, "-framerate", &fps.to_string(), "-i"]),
-        vec![pictures],
-        count,
-        words(&["-vf", &format!("scale=out_color_matrix=bt709,format=yuv420p,{TAG_COLORS}")]),
-        vec![film.as_os_str().as_bytes().to_vec()],
+/// Returns a shell command that encodes the images in `frames_dir` (`00001.png` and so on) as a video.
+///
+/// `frame_count` limits the input, because the directory may contain further frames of another video.
+pub fn manual_encode_command(frames_dir: &Path, fps: u32, frame_count: Option<u32>, video_path: &Path) -> String {
+    // In an input pattern, `%` starts a placeholder for the frame number, so escape it.
+    let escaped_dir =
+        frames_dir.as_os_str().as_bytes().split(|byte| *byte == b'%').collect::<Vec<_>>().join(&b"%%"[..]);
+    let input_pattern = [&escaped_dir[..], b"/%05d.png"].concat();
+    let to_args = |args: &[&str]| args.iter().map(|arg| arg.as_bytes().to_vec()).collect::<Vec<_>>();
+    let frame_limit = frame_count.map_or(Vec::new(), |count| to_args(&["-frames:v", &count.to_string()]));
+    let args = [
+        to_args(&[ENCODER, "-framerate", &fps.to_string(), "-i"]),
+        vec![input_pattern],
+        frame_limit,
+        to_args(&["-vf", &format!("scale=out_color_matrix=bt709,format=yuv420p,{COLOR_TAG_FILTER}")]),
+        vec![video_path.as_os_str().as_bytes().to_vec()],
     ];
-    String::from_utf8_lossy(&for_paste(&line.concat())).into_owned()
+    String::from_utf8_lossy(&join_quoted(&args.concat())).into_owned()
 }
 
 /// Returns ffmpeg's list of encoders, which is empty if ffmpeg fails.
@@ -87,80 +93,84 @@ pub fn codec_warning(format: &str) -> Option<String> {
     })
 }
 
-/// An encoder that runs. It ends when the writer of its frames is dropped.
-pub(super) struct Encoder {
+/// A running ffmpeg process. It exits when its [`FrameWriter`] is dropped.
+pub(super) struct VideoEncoder {
     child: Child,
-    said: Said,
+    stderr: EncoderStderr,
 }
 
-impl Encoder {
-    /// Starts an encoder that writes to `file`, which has the format of `target`. Returns the writer for the film's frames.
-    pub(super) fn start(target: &Path, file: &Path) -> io::Result<(Self, Frames)> {
-        let format = format_of(target).map_err(io::Error::other)?;
+impl VideoEncoder {
+    /// Starts an encoder that writes to `temp_path`, in the format that the extension of `destination` selects. Also
+    /// returns the writer for the frames.
+    pub(super) fn start(destination: &Path, temp_path: &Path) -> io::Result<(Self, FrameWriter)> {
+        let format = container_format(destination).map_err(io::Error::other)?;
         let mut command = Command::new(ENCODER);
-        command.args(["-nostats", "-loglevel", "error", "-f", "yuv4mpegpipe", "-i", "-", "-vf", TAG_COLORS]);
-        command.args(PIXEL_FORMAT).args(codec_options(&installed_encoders(), format).unwrap_or_default());
+        command.args(["-nostats", "-loglevel", "error", "-f", "yuv4mpegpipe", "-i", "-", "-vf", COLOR_TAG_FILTER]);
+        command.args(PIXEL_FORMAT_ARGS).args(codec_options(&installed_encoders(), format).unwrap_or_default());
         if format == "mp4" || format == "mov" {
             command.args(["-movflags", "+faststart"]);
         }
-        command.args(["-f", format, "-y"].map(OsStr::new)).arg(file);
-        // In a group of its own it doesn't get a terminal's Ctrl-C, which is for titan.
+        command.args(["-f", format, "-y"].map(OsStr::new)).arg(temp_path);
+        // A separate process group keeps the terminal's Ctrl-C, which titan handles, from reaching ffmpeg.
         command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
         let mut child = command.spawn().map_err(|error| io::Error::other(format!("cannot run {ENCODER}: {error}")))?;
         let stdin = child.stdin.take();
         let stderr = child.stderr.take();
-        let (say, said) = mpsc::channel();
-        let listen = move || {
+        let (stderr_sender, stderr_receiver) = mpsc::channel();
+        let read_stderr = move || {
             let mut bytes = Vec::new();
             if let Some(mut stderr) = stderr {
-                let _ = stderr.by_ref().take(MAX_SAID_BYTES).read_to_end(&mut bytes);
+                let _ = stderr.by_ref().take(MAX_STDERR_BYTES).read_to_end(&mut bytes);
                 let _ = io::copy(&mut stderr, &mut io::sink());
             }
-            let _ = say.send(String::from_utf8_lossy(&bytes).into_owned());
+            let _ = stderr_sender.send(String::from_utf8_lossy(&bytes).into_owned());
         };
-        thread::Builder::new().name("ffmpeg".to_owned()).spawn(listen)?;
-        let said = Arc::new(Mutex::new(said));
-        Ok((Self { child, said: Arc::clone(&said) }, Frames { stdin: stdin.expect("it was asked for"), said }))
+        thread::Builder::new().name("ffmpeg".to_owned()).spawn(read_stderr)?;
+        let shared_stderr = Arc::new(Mutex::new(stderr_receiver));
+        Ok((
+            Self { child, stderr: Arc::clone(&shared_stderr) },
+            FrameWriter { stdin: stdin.expect("stdin is piped"), stderr: shared_stderr },
+        ))
     }
 
-    /// Waits until the film is whole.
+    /// Waits until the video is complete.
     pub(super) fn finish(mut self) -> io::Result<()> {
         let status = self.child.wait()?;
-        if status.success() { Ok(()) } else { Err(failure(&self.said)) }
+        if status.success() { Ok(()) } else { Err(encoder_error(&self.stderr)) }
     }
 
-    /// Ends the encoder, since nobody wants the film.
-    pub(super) fn abandon(mut self) {
+    /// Kills the encoder, because the video is no longer needed.
+    pub(super) fn kill(mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// What an encoder has said, when it has ended.
-type Said = Arc<Mutex<Receiver<String>>>;
+/// Receives the stderr of an encoder once it has exited.
+type EncoderStderr = Arc<Mutex<Receiver<String>>>;
 
-/// Makes the error of an encoder that has failed: what it has said in one line, and a way out.
-fn failure(said: &Said) -> io::Error {
-    let said = lock(said).recv_timeout(SAYING_SPAN).unwrap_or_default();
-    let lines: Vec<&str> = said.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
+/// Builds the error for a failed encoder from its stderr, joined into one line, and a hint.
+fn encoder_error(stderr: &EncoderStderr) -> io::Error {
+    let message = lock(stderr).recv_timeout(STDERR_TIMEOUT).unwrap_or_default();
+    let lines: Vec<&str> = message.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
     let reason = if lines.is_empty() { "no error message".to_owned() } else { lines.join("; ") };
     io::Error::other(format!(
-        "{ENCODER} failed: {reason} (if {ENCODER} does not support this video format, try .webm; the .{RAW_VIDEO} format \
+        "{ENCODER} failed: {reason} (if {ENCODER} does not support this video format, try .webm; the .{RAW_VIDEO_EXTENSION} format \
          does not need {ENCODER})"
     ))
 }
 
-/// Writer of a film's frames.
-pub(super) struct Frames {
+/// Writes frames to the stdin of a [`VideoEncoder`].
+pub(super) struct FrameWriter {
     stdin: ChildStdin,
-    said: Said,
+    stderr: EncoderStderr,
 }
 
-impl Write for Frames {
+impl Write for FrameWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        // A broken pipe would be taken for the end of titan's own reader.
+        // Replace `BrokenPipe`, which callers would mistake for titan's own stdout being closed.
         self.stdin.write(bytes).map_err(|error| match error.kind() {
-            io::ErrorKind::BrokenPipe => failure(&self.said),
+            io::ErrorKind::BrokenPipe => encoder_error(&self.stderr),
             _ => error,
         })
     }
@@ -173,36 +183,40 @@ impl Write for Frames {
 #[cfg(test)]
 mod tests {
     use kernels::OutputKind;
-    use titan_spec::batch::job::Target;
+    use titan_spec::batch::job::OutputTarget;
 
     use super::*;
 
     #[test]
-    fn the_name_of_a_film_says_its_format() {
-        assert_eq!(format_of(Path::new("a/b.MP4")), Ok("mp4"));
-        assert_eq!(format_of(Path::new("b.mkv")), Ok("matroska"));
+    fn extension_selects_container_format() {
+        assert_eq!(container_format(Path::new("a/b.MP4")), Ok("mp4"));
+        assert_eq!(container_format(Path::new("b.mkv")), Ok("matroska"));
         assert!(
-            format_of(Path::new("b.avi")).unwrap_err().to_string().contains(".mp4, .m4v, .mkv, .webm, .mov or .y4m")
+            container_format(Path::new("b.avi"))
+                .unwrap_err()
+                .to_string()
+                .contains(".mp4, .m4v, .mkv, .webm, .mov or .y4m")
         );
-        let target = |path: &str| Target::of(OutputKind::Film { frames: "frames" }, path.into());
-        assert!(matches!((target("b.y4m"), target("y4m")), (Target::File(_), Target::Film(_))));
+        let target = |path: &str| OutputTarget::for_kind(OutputKind::Video { fallback_output: "frames" }, path.into());
+        assert!(matches!((target("b.y4m"), target("y4m")), (OutputTarget::File(_), OutputTarget::Video(_))));
     }
 
     #[test]
-    fn the_codec_is_one_that_browsers_play() {
-        let free =
+    fn selects_best_browser_compatible_codec() {
+        let without_x264 =
             " V....D mpeg4   MPEG-4 part 2\n V....D libx264rgb  libx264 H.264\n V....D libvpx-vp9   libvpx VP9\n";
         let codec = |encoders: &str, format| codec_options(encoders, format).map(|options| options[1]);
-        assert_eq!([codec(free, "mp4"), codec(free, "mov")], [Some("libvpx-vp9"), None]);
-        let all = format!("{free} V....D libx264   H.264\n");
-        assert_eq!([codec(&all, "mp4"), codec(&all, "webm")], [Some("libx264"), Some("libvpx-vp9")]);
+        assert_eq!([codec(without_x264, "mp4"), codec(without_x264, "mov")], [Some("libvpx-vp9"), None]);
+        let with_x264 = format!("{without_x264} V....D libx264   H.264\n");
+        assert_eq!([codec(&with_x264, "mp4"), codec(&with_x264, "webm")], [Some("libx264"), Some("libvpx-vp9")]);
     }
 
     #[test]
-    fn the_command_for_a_film_suits_any_names() {
-        let line = |folder: &str| command(Path::new(folder), 6, Some(12), Path::new("film.mp4"));
-        assert!(line("film").starts_with("ffmpeg -framerate 6 -i film/%05d.png -frames:v 12 -vf "));
-        assert!(line("film").ends_with(":range=tv' film.mp4"));
-        assert!(line("it's 5%").contains(r"-i 'it'\''s 5%%/%05d.png' "), "{}", line("it's 5%"));
+    fn manual_encode_command_escapes_paths() {
+        let command_for =
+            |frames_dir: &str| manual_encode_command(Path::new(frames_dir), 6, Some(12), Path::new("film.mp4"));
+        assert!(command_for("film").starts_with("ffmpeg -framerate 6 -i film/%05d.png -frames:v 12 -vf "));
+        assert!(command_for("film").ends_with(":range=tv' film.mp4"));
+        assert!(command_for("it's 5%").contains(r"-i 'it'\''s 5%%/%05d.png' "), "{}", command_for("it's 5%"));
     }
 }

@@ -1,4 +1,5 @@
-//! Describes how the files of a batch differ from those of a local run, and where the others are.
+//! Describes how a batch's output files differ from those of a local run, and where to find the files that were not
+//! downloaded.
 
 use std::path::{Path, PathBuf};
 
@@ -6,117 +7,129 @@ use serde_json::{Value, json};
 use titan_agent::files::archive;
 use titan_collections::SortedSet;
 use titan_config::Error;
-use titan_config::pattern::shell;
-use titan_config::text::{counted, path_list, printable};
+use titan_config::templates::shell;
+use titan_config::text::{format_path_list, pluralize, printable};
 use titan_config::units::human_size;
-use titan_project::files::{Committed, Conflict, OutputReport};
+use titan_project::files::{CommittedVersions, OutputConflict, OutputReport};
 use titan_proto::id::TaskId;
 use titan_spec::batch::job::task_order;
-use titan_spec::batch::{Batch, Kind};
-use titan_spec::paths::{bytes_of, path_of};
-use titan_store::dir::{BatchDir, REPLACED, UNDELIVERED};
-use titan_store::leftovers::{LeftoverTotals, Leftovers};
+use titan_spec::batch::{Batch, BatchKind};
+use titan_spec::paths::{path_from_bytes, path_to_bytes};
+use titan_store::dir::{BatchDir, REPLACED_DIR, UNDELIVERED_DIR};
+use titan_store::retained_files::{RetainedFileIndex, RetainedFileTotals};
 use titan_store::view;
 
 use super::outdated::outdated_jobs;
 
-/// Maximum number of conflicts, and of unplaced files, that are listed.
+/// Maximum number of files in the list of conflicts, and in the list of outputs that could not be written.
 const MAX_LISTED: usize = 5;
 
-/// The source of a batch's messages about its files. The messages have no `titan:` prefix.
+/// The data for the messages about a batch's files. The messages have no `titan:` prefix.
 #[derive(Debug, Default)]
 pub struct FileSummary {
-    kept: LeftoverTotals,
-    /// Files that are deleted with their pods.
-    deleted: LeftoverTotals,
-    /// Number of tasks whose outputs are kept as a whole, because some are not at their paths.
-    undelivered: u64,
-    /// Number of tasks that have continued from a checkpoint.
-    continued: u64,
+    /// Files that remain on hosts, from where `titan fetch` can download them.
+    retained: RetainedFileTotals,
+    /// Files that were not downloaded, and are deleted with their Kubernetes pods.
+    lost_with_pods: RetainedFileTotals,
+    /// Number of tasks whose complete result is saved in the batch directory, because some outputs could not be written
+    /// to their paths.
+    undelivered_tasks: u64,
+    /// Number of tasks that resumed from a checkpoint.
+    checkpoint_resumed_tasks: u64,
     report: OutputReport,
     /// The directory with the previous versions of replaced files, and their paths.
-    replaced: (PathBuf, Vec<Vec<u8>>),
-    /// The journals of replaced databases, which were moved to the same directory.
-    journals: Vec<Vec<u8>>,
-    /// The warning about jobs that ran before a retry.
-    outdated: Option<String>,
+    replaced_files: (PathBuf, Vec<Vec<u8>>),
+    /// The journal files of replaced databases, which were moved to the same directory.
+    database_journals: Vec<Vec<u8>>,
+    /// The warning about jobs that ran before a dependency was retried.
+    outdated_warning: Option<String>,
 }
 
 impl FileSummary {
     /// Summarizes the batch that this process has run or downloaded.
-    pub async fn at_end(directory: &BatchDir, batch: &Batch, has_kept_files: bool, report: OutputReport) -> Self {
-        let has_leftovers = has_kept_files || batch.has_checkpoints();
-        if has_leftovers || batch.continues_after_failures() {
-            // A journal that cannot be written is reported as the batch's failure.
+    pub async fn after_run(
+        directory: &BatchDir,
+        batch: &Batch,
+        has_retained_files: bool,
+        report: OutputReport,
+    ) -> Self {
+        let needs_index = has_retained_files || batch.has_checkpoints();
+        if needs_index || batch.continues_after_failures() {
+            // The error can be ignored here, because an unwritable journal is already reported as the batch's failure.
             let _ = directory.journal().commit().await;
         }
-        let leftovers = has_leftovers.then(|| Leftovers::read(directory.path()).ok()).flatten().unwrap_or_default();
-        Self::new(directory.path(), batch, leftovers, report)
+        let retained_index =
+            needs_index.then(|| RetainedFileIndex::read(directory.path()).ok()).flatten().unwrap_or_default();
+        Self::new(directory.path(), batch, retained_index, report)
     }
 
-    /// Summarizes the tasks that the journal records as finished. Unless the batch `is_idle`, it may yet replace older files.
+    /// Summarizes the tasks that the journal records as finished.
+    ///
+    /// `is_idle` is false if the batch is still running, and may therefore still replace older files.
     pub fn read(directory: &Path, batch: &Batch, is_idle: bool) -> Result<Self, Error> {
-        let past = view::past(directory)?;
-        let order = task_order(batch.jobs.iter().zip(past.names.iter().map(|job| job.group)));
-        let report = OutputReport::new(&Committed::restore(order, &past).lock(), &batch.root, is_idle);
-        Ok(Self::new(directory, batch, Leftovers::read(directory)?, report))
+        let recovered = view::recover_state(directory)?;
+        let order = task_order(batch.jobs.iter().zip(recovered.job_names.iter().map(|job| job.group_size)));
+        let report = OutputReport::new(&CommittedVersions::restore(order, &recovered).lock(), &batch.root, is_idle);
+        Ok(Self::new(directory, batch, RetainedFileIndex::read(directory)?, report))
     }
 
-    fn new(directory: &Path, batch: &Batch, leftovers: Leftovers, report: OutputReport) -> Self {
-        let leftovers = leftovers.with_checkpoints_of(&batch.jobs);
-        let pods: SortedSet<&str> =
+    fn new(directory: &Path, batch: &Batch, retained_index: RetainedFileIndex, report: OutputReport) -> Self {
+        let retained_index = retained_index.with_checkpointed_jobs(&batch.jobs);
+        let pod_hosts: SortedSet<&str> =
             batch.cluster.hosts.iter().filter(|host| host.pod().is_some()).map(|host| host.name.as_str()).collect();
-        let kept = leftovers.totals(|host| !pods.contains(host));
-        let deleted = leftovers.totals(|host| pods.contains(host));
-        let undelivered = std::fs::read_dir(directory.join(UNDELIVERED)).map_or(0, Iterator::count) as u64;
-        let backups = directory.join(REPLACED);
+        let retained = retained_index.totals(|host| !pod_hosts.contains(host));
+        let lost_with_pods = retained_index.totals(|host| pod_hosts.contains(host));
+        let undelivered_tasks = std::fs::read_dir(directory.join(UNDELIVERED_DIR)).map_or(0, Iterator::count) as u64;
+        let backup_dir = directory.join(REPLACED_DIR);
         let mut paths = SortedSet::new();
-        let _ = archive::list(&backups, b"", &mut paths);
-        let metadata = |root: &Path, path: &[u8]| root.join(path_of(path)).symlink_metadata();
-        let files = paths.into_iter().filter(|path| metadata(&backups, path).is_ok_and(|it| !it.is_dir()));
+        let _ = archive::list_recursive(&backup_dir, b"", &mut paths);
+        let stat = |root: &Path, path: &[u8]| root.join(path_from_bytes(path)).symlink_metadata();
+        let files = paths.into_iter().filter(|path| stat(&backup_dir, path).is_ok_and(|metadata| !metadata.is_dir()));
         // A file outside the project is saved under its absolute path.
-        let exists = |path: &Vec<u8>| [&batch.root, Path::new("/")].iter().any(|root| metadata(root, path).is_ok());
-        let (paths, journals) = files.partition(exists);
+        let exists = |path: &Vec<u8>| [&batch.root, Path::new("/")].iter().any(|root| stat(root, path).is_ok());
+        let (paths, database_journals) = files.partition(exists);
         Self {
-            kept,
-            deleted,
-            undelivered,
-            continued: leftovers.continued_tasks(),
+            retained,
+            lost_with_pods,
+            undelivered_tasks,
+            checkpoint_resumed_tasks: retained_index.resumed_task_count(),
             report,
-            replaced: (backups, paths),
-            journals,
-            outdated: outdated_warning(directory, batch),
+            replaced_files: (backup_dir, paths),
+            database_journals,
+            outdated_warning: outdated_warning(directory, batch),
         }
     }
 
-    /// Describes the files that may not be what the user expects, and those that `fetch` would download.
-    pub fn warnings(&self, fetch: &str) -> Vec<String> {
+    /// Returns warnings about files that may not be what the user expects, followed by
+    /// [`Self::retained_file_messages`].
+    pub fn warnings(&self, fetch_command: &str) -> Vec<String> {
         let hint = "files are deleted with their pod; declare them with -o or --checkpoint, or write them to a volume";
-        let deleted = describe(&self.deleted).map(|files| format!("did not download {files}\n  hint: {hint}"));
-        self.outdated
+        let pod_warning =
+            describe_totals(&self.lost_with_pods).map(|files| format!("did not download {files}\n  hint: {hint}"));
+        self.outdated_warning
             .iter()
             .cloned()
             .chain(self.local_warnings())
-            .chain(deleted)
-            .chain(self.kept_messages(fetch))
+            .chain(pod_warning)
+            .chain(self.retained_file_messages(fetch_command))
             .collect()
     }
 
-    /// Describes only the files that `fetch` would download.
-    pub fn kept_messages(&self, fetch: &str) -> Vec<String> {
-        let mut messages = Vec::from_iter(describe(&self.kept).map(|files| format!("kept {files}")));
-        if self.undelivered > 0 {
-            let tasks = counted(self.undelivered, "task");
+    /// Describes the files that `fetch_command` would download.
+    pub fn retained_file_messages(&self, fetch_command: &str) -> Vec<String> {
+        let mut messages = Vec::from_iter(describe_totals(&self.retained).map(|files| format!("kept {files}")));
+        if self.undelivered_tasks > 0 {
+            let tasks = pluralize(self.undelivered_tasks, "task");
             messages.push(format!("kept the complete outputs of {tasks} in the batch directory"));
         }
-        if self.continued > 0 {
-            let tasks = counted(self.continued, "task");
+        if self.checkpoint_resumed_tasks > 0 {
+            let tasks = pluralize(self.checkpoint_resumed_tasks, "task");
             messages.push(format!(
                 "{tasks} continued from a checkpoint; whatever else the earlier attempts wrote was not downloaded"
             ));
         }
         if let Some(last) = messages.last_mut() {
-            *last = format!("{last}\n  download with: {fetch}");
+            *last = format!("{last}\n  download with: {fetch_command}");
         }
         messages
     }
@@ -124,11 +137,15 @@ impl FileSummary {
     fn local_warnings(&self) -> Vec<String> {
         let OutputReport { shared, contested_caches, deleted, edited, not_written, not_executable, stale, .. } =
             &self.report;
-        let (backups, replaced) = &self.replaced;
-        let backups = format!("\n  the previous versions are in {}", printable(&backups.to_string_lossy()));
+        let (backup_dir, replaced_paths) = &self.replaced_files;
+        let backup_note = format!("\n  the previous versions are in {}", printable(&backup_dir.to_string_lossy()));
         let warnings = [
-            ("tasks replaced local files that were not sent to them", replaced, &backups[..]),
-            ("removed the old journals of databases that tasks have replaced", &self.journals, &backups[..]),
+            ("tasks replaced local files that were not sent to them", replaced_paths, &backup_note[..]),
+            (
+                "removed the old journals of databases that tasks have replaced",
+                &self.database_journals,
+                &backup_note[..],
+            ),
             (
                 "several tasks wrote the same files",
                 shared,
@@ -155,83 +172,90 @@ impl FileSummary {
             ("files that tasks deleted still exist locally", deleted, ""),
         ];
         let warnings = warnings.into_iter().filter(|(_, paths, _)| !paths.is_empty());
-        warnings.map(|(what, paths, more)| format!("{what}: {}{more}", path_list(paths))).collect()
+        warnings.map(|(message, paths, note)| format!("{message}: {}{note}", format_path_list(paths))).collect()
     }
 
-    /// Lists the outputs that are not at their paths.
-    pub fn conflicts(&self, kind: &Kind, label: &dyn Fn(TaskId) -> String) -> Vec<String> {
-        let shown = |path: &[u8]| printable(&String::from_utf8_lossy(path));
-        let conflicts = self.report.conflicts.iter().map(|Conflict { task, path, saved_as, taken, other }| {
-            let why = other.map_or_else(
-                || "was edited locally".to_owned(),
-                |other| format!("was written by task {}", label(other)),
-            );
-            let subject = if path == taken {
-                shown(path)
-            } else {
-                format!("{} belongs with {}, which", shown(path), shown(taken))
-            };
-            let version = if *kind == Kind::Kernel {
-                "new version".to_owned()
-            } else {
-                format!("version of task {}", label(*task))
-            };
-            format!("{subject} {why}; the {version} is saved as {}", shown(saved_as))
+    /// Describes the outputs that were saved under another name, or could not be written.
+    pub fn conflict_messages(&self, kind: &BatchKind, label: &dyn Fn(TaskId) -> String) -> Vec<String> {
+        let display = |path: &[u8]| printable(&String::from_utf8_lossy(path));
+        let conflicts = self.report.conflicts.iter().map(
+            |OutputConflict { task, path, saved_as, conflicting_path, other_task }| {
+                let cause = other_task.map_or_else(
+                    || "was edited locally".to_owned(),
+                    |other| format!("was written by task {}", label(other)),
+                );
+                let subject = if path == conflicting_path {
+                    display(path)
+                } else {
+                    format!("{} belongs with {}, which", display(path), display(conflicting_path))
+                };
+                let version = if *kind == BatchKind::Kernel {
+                    "new version".to_owned()
+                } else {
+                    format!("version of task {}", label(*task))
+                };
+                format!("{subject} {cause}; the {version} is saved as {}", display(saved_as))
+            },
+        );
+        let unwritten = self.report.blocked.iter().map(|(task, path, reason)| {
+            format!("did not write {} of task {}: {}", display(path), label(*task), printable(reason))
         });
-        let unplaced = self.report.unplaced.iter().map(|(task, path, reason)| {
-            format!("did not write {} of task {}: {}", shown(path), label(*task), printable(reason))
-        });
-        let fate = match self.report.conflicts.iter().any(|conflict| conflict.other.is_some()) {
+        let overflow_text = match self.report.conflicts.iter().any(|conflict| conflict.other_task.is_some()) {
             true => {
                 "saved under another name\n  hint: give each task its own directory, or declare only the outputs that you need"
             }
             false => "saved under another name",
         };
-        [first_few(conflicts, fate), first_few(unplaced, "not written")].concat()
+        [truncate_list(conflicts, overflow_text), truncate_list(unwritten, "not written")].concat()
     }
 
-    pub(crate) fn kept_json(&self) -> Value {
-        let LeftoverTotals { tasks, files, bytes, hosts, .. } = &self.kept;
+    pub(crate) fn retained_json(&self) -> Value {
+        let RetainedFileTotals { tasks, files, bytes, hosts, .. } = &self.retained;
         json!({ "tasks": tasks, "files": files, "bytes": bytes, "hosts": hosts })
     }
 
     pub(crate) fn conflicts_json(&self) -> Value {
-        let conflict = |Conflict { task, path, saved_as, .. }: &Conflict| json!({ "job": task.job.0, "task": task.index, "path": String::from_utf8_lossy(path), "saved_as": String::from_utf8_lossy(saved_as) });
-        self.report.conflicts.iter().map(conflict).collect()
+        let to_json = |OutputConflict { task, path, saved_as, .. }: &OutputConflict| json!({ "job": task.job.0, "task": task.index, "path": String::from_utf8_lossy(path), "saved_as": String::from_utf8_lossy(saved_as) });
+        self.report.conflicts.iter().map(to_json).collect()
     }
 }
 
 fn outdated_warning(directory: &Path, batch: &Batch) -> Option<String> {
-    let Kind::File(file) = &batch.kind else { return None };
+    let BatchKind::File(file) = &batch.kind else { return None };
     let jobs = outdated_jobs(directory, batch).ok()?;
     let names: Vec<Vec<u8>> = jobs.iter().map(|job| batch.jobs[job.0 as usize].name.clone().into_bytes()).collect();
-    let arguments = shell::for_paste(&[names.first()?.clone(), bytes_of(&file.shown).to_vec()]);
-    let others = if names.len() > 1 { ", and then likewise for the other jobs" } else { "" };
+    let args = shell::join_quoted(&[names.first()?.clone(), path_to_bytes(&file.display_path).to_vec()]);
+    let other_jobs_note = if names.len() > 1 { ", and then likewise for the other jobs" } else { "" };
     Some(format!(
         "these jobs ran before a task that they wait for was retried, so their results may be outdated: {}\n  \
-         hint: run 'titan batch --only {}'{others}",
-        path_list(&names),
-        printable(&String::from_utf8_lossy(&arguments))
+         hint: run 'titan batch --only {}'{other_jobs_note}",
+        format_path_list(&names),
+        printable(&String::from_utf8_lossy(&args))
     ))
 }
 
-/// Shortens a list with a line per file.
-fn first_few(lines: impl ExactSizeIterator<Item = String>, fate: &str) -> Vec<String> {
-    let more = lines.len().saturating_sub(MAX_LISTED) as u64;
-    lines.take(MAX_LISTED).chain((more > 0).then(|| format!("{} {fate}", counted(more, "more file")))).collect()
+/// Truncates a list with one line per file, and appends a line that counts the omitted files.
+fn truncate_list(lines: impl ExactSizeIterator<Item = String>, overflow_text: &str) -> Vec<String> {
+    let omitted_count = lines.len().saturating_sub(MAX_LISTED) as u64;
+    lines
+        .take(MAX_LISTED)
+        .chain((omitted_count > 0).then(|| format!("{} {overflow_text}", pluralize(omitted_count, "more file"))))
+        .collect()
 }
 
-/// Returns `None` if there are no files.
-fn describe(LeftoverTotals { tasks, files, bytes, hosts, example }: &LeftoverTotals) -> Option<String> {
+/// Describes the number, size and location of retained files. Returns `None` if there are none.
+fn describe_totals(
+    RetainedFileTotals { tasks, files, bytes, hosts, example_path }: &RetainedFileTotals,
+) -> Option<String> {
     let hosts = match hosts.len() {
         0 => return None,
         1..=3 => printable(&Vec::from_iter(hosts.iter().cloned()).join(", ")),
-        count => counted(count as u64, "host"),
+        count => pluralize(count as u64, "host"),
     };
-    let such_as = if *files == 1 { ":" } else { ", such as" };
-    let example = printable(example);
-    let files = counted(*files, "file");
+    let example_prefix = if *files == 1 { ":" } else { ", such as" };
+    let example = printable(example_path);
+    let files = pluralize(*files, "file");
     let bytes = human_size(*bytes);
-    let tasks = counted(*tasks, "task");
-    Some(format!("{files} ({bytes}) of {tasks} on {hosts}{such_as} {example}"))
+    let tasks = pluralize(*tasks, "task");
+    Some(format!("{files} ({bytes}) of {tasks} on {hosts}{example_prefix} {example}"))
 }

@@ -1,125 +1,125 @@
-//! The state and the counts of one host.
+//! The state and counters of one host.
 
-use titan_manager::journal::Traffic;
+use titan_manager::journal::HostTraffic;
 
 #[derive(Debug, Clone, Default)]
-#[expect(clippy::struct_excessive_bools, reason = "the facts are independent")]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct HostTally {
     pub name: String,
-    pub state: HostState,
-    /// Tasks that it completed.
-    pub done: u64,
-    /// Its number of slots, or 0 if that is unknown.
+    pub state: HostStatus,
+    /// Number of tasks that the host has completed.
+    pub completed: u64,
+    /// Number of slots, or 0 if it is unknown.
     pub slots: u32,
-    /// Tasks that it runs now.
+    /// Number of tasks that are running on the host.
     pub running: u64,
-    /// Bytes of agent that were sent to it.
-    pub sent_bytes: u64,
-    /// All bytes that went there and came from there.
-    pub traffic: Traffic,
-    /// Reason why it isn't up, or wasn't at some time, with the remedy.
-    pub trouble: Option<(String, Option<String>)>,
-    /// True if it was ever there.
+    /// Bytes uploaded to install the agent.
+    pub agent_upload_bytes: u64,
+    /// Total bytes sent to and received from the host.
+    pub traffic: HostTraffic,
+    /// The most recent reason why the host was unavailable, with an optional hint.
+    pub last_error: Option<(String, Option<String>)>,
+    /// True if the host's agent has connected at least once.
     pub has_joined: bool,
-    /// True if it was never there, for a reason that only a person can change.
-    pub is_hopeless: bool,
-    /// True if its slots have less memory than any task needs.
-    pub is_too_small: bool,
-    /// Number of attempts that failed there through the task's own fault.
+    /// True if the host never connected, because of an error that only the user can fix.
+    pub has_permanent_error: bool,
+    /// True if the host's slots have less memory than any task needs.
+    pub has_insufficient_memory: bool,
+    /// Number of attempts that failed on this host because of the task itself.
     pub failed_attempts: u64,
-    /// Number of times that something went wrong there that was no task's own fault.
+    /// Number of failures that were caused by the host, not by a task.
     pub faults: u64,
-    /// True if it gets no tasks for a while because of those faults.
+    /// True if the host temporarily receives no tasks because of its faults.
     pub is_quarantined: bool,
-    /// True if the user has drained it.
+    /// True if the user has drained the host.
     pub is_drained: bool,
-    /// True if the user has declared it dead.
+    /// True if the user has declared the host dead.
     pub is_declared_dead: bool,
 }
 
 impl HostTally {
-    /// Returns its state as JSON and stored files spell it.
-    pub fn word(&self) -> &'static str {
+    /// Returns the name of the host's state in JSON and in stored files.
+    pub fn state_name(&self) -> &'static str {
         match self.state {
             _ if self.is_declared_dead => "down",
-            HostState::Healthy if self.is_drained && self.running > 0 => "draining",
-            HostState::Healthy if self.is_drained => "drained",
-            HostState::Healthy if self.is_quarantined => "quarantined",
-            state => state.word(),
+            HostStatus::Healthy if self.is_drained && self.running > 0 => "draining",
+            HostStatus::Healthy if self.is_drained => "drained",
+            HostStatus::Healthy if self.is_quarantined => "quarantined",
+            state => state.name(),
         }
     }
 
-    /// Returns its state as shown to users.
-    pub fn display_word(&self) -> &'static str {
-        display_word(self.word())
+    /// Returns the name of the host's state as shown to the user.
+    pub fn display_state_name(&self) -> &'static str {
+        display_state_name(self.state_name())
     }
 
-    /// True if it was there, and its agent may still be.
-    pub fn was_lost(&self) -> bool {
-        matches!(self.state, HostState::Unhealthy | HostState::Away | HostState::Restarting)
+    /// Returns true if contact with the host was lost, so its agent may still be running.
+    pub fn has_lost_contact(&self) -> bool {
+        matches!(self.state, HostStatus::Unhealthy | HostStatus::Disconnected | HostStatus::Restarting)
     }
 
-    /// True if it is there and gets tasks.
-    pub fn is_well(&self) -> bool {
-        self.state == HostState::Healthy && !self.is_quarantined
+    /// Returns true if the host is healthy and not quarantined.
+    pub fn is_available(&self) -> bool {
+        self.state == HostStatus::Healthy && !self.is_quarantined
     }
 }
 
-/// Translates a host state from its JSON spelling to the word shown to users.
-pub fn display_word(word: &str) -> &str {
-    if word == "away" { "disconnected" } else { word }
+/// Converts the JSON name of a host state to the name that is shown to the user.
+pub fn display_state_name(name: &str) -> &str {
+    if name == "away" { "disconnected" } else { name }
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum HostState {
+pub enum HostStatus {
     #[default]
     Starting,
     Healthy,
     Unhealthy,
     Restarting,
-    /// Its connection is gone, and its agent goes on.
-    Away,
-    /// An engine hasn't lent it yet.
+    /// The connection was lost, but the agent keeps running.
+    Disconnected,
+    /// Slurm or Kubernetes has not allocated the host yet.
     Queued,
-    /// An engine would lend it, and nothing needs it.
+    /// The host could be allocated, but no task needs it.
     Unused,
     Down,
-    /// It belonged to the batch before, and the resumed batch goes on without it.
-    LeftOut,
+    /// The host belonged to the batch earlier, but the batch was resumed without it.
+    Removed,
 }
 
-impl HostState {
-    /// Returns the state that has this word, and whether it stands for a quarantine.
-    pub fn of_word(word: &str) -> (Self, bool) {
-        let all = [
+impl HostStatus {
+    /// Parses a name returned by [`HostTally::state_name`]. Also returns whether the host is quarantined.
+    pub fn from_name(name: &str) -> (Self, bool) {
+        let states = [
             Self::Healthy,
             Self::Unhealthy,
             Self::Restarting,
-            Self::Away,
+            Self::Disconnected,
             Self::Queued,
             Self::Unused,
             Self::Down,
-            Self::LeftOut,
+            Self::Removed,
         ];
-        match all.into_iter().find(|state| state.word() == word) {
+        match states.into_iter().find(|state| state.name() == name) {
             Some(state) => (state, false),
-            None if word.starts_with("drain") => (Self::Healthy, false),
-            None if word == "quarantined" => (Self::Healthy, true),
+            None if name.starts_with("drain") => (Self::Healthy, false),
+            None if name == "quarantined" => (Self::Healthy, true),
             None => (Self::Starting, false),
         }
     }
 
-    fn word(self) -> &'static str {
+    fn name(self) -> &'static str {
         match self {
             Self::Starting => "starting",
             Self::Healthy => "healthy",
             Self::Unhealthy => "unhealthy",
             Self::Restarting => "restarting",
-            Self::Away => "away",
+            Self::Disconnected => "away",
             Self::Queued => "queued",
             Self::Unused => "unused",
             Self::Down => "down",
-            Self::LeftOut => "left out",
+            Self::Removed => "left out",
         }
     }
 }
@@ -129,9 +129,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_that_was_declared_dead_stays_down_when_it_returns() {
-        let drained = HostTally { state: HostState::Healthy, is_drained: true, ..HostTally::default() };
-        assert_eq!(drained.word(), "drained");
-        assert_eq!(HostTally { is_declared_dead: true, ..drained }.word(), "down");
+    fn host_declared_dead_stays_down_after_reconnecting() {
+        let drained = HostTally { state: HostStatus::Healthy, is_drained: true, ..HostTally::default() };
+        assert_eq!(drained.state_name(), "drained");
+        assert_eq!(HostTally { is_declared_dead: true, ..drained }.state_name(), "down");
     }
 }

@@ -1,384 +1,403 @@
-//! Counts what happens while a batch runs, for progress and for the summary. Prints nothing.
+//! Collects statistics about a running batch, for progress displays and the summary. Prints nothing.
 //!
-//! # Layout
-//! - this file: the counts. `host`: those of one host. [`live`]: the state of the batch, for others who ask about it. [`names`]: names of tasks.
-//! - [`files`]: the messages about conflicts and kept files; `outdated`: the jobs that ran before a retry.
+//! - `host`: the state and counters of one host.
+//! - [`progress`]: the snapshot of a running batch that other processes read.
+//! - [`names`]: the names of tasks, as shown to the user.
+//! - [`files`]: messages about conflicting outputs and retained files.
+//! - `outdated`: finds the jobs that ran before a dependency was retried.
 
 pub mod files;
 mod host;
-pub mod live;
 pub mod names;
 mod outdated;
+pub mod progress;
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use titan_collections::{SortedMap, SortedSet};
 use titan_launch::LaunchErrorKind;
-use titan_manager::journal::Past;
-use titan_manager::{Controls, HostId, Lifecycle, Report, TaskEnd};
+use titan_manager::journal::RecoveredState;
+use titan_manager::{ControlState, HostId, ManagerReport, TaskLifecycle, TaskOutcome};
 use titan_proto::id::{AttemptId, TaskId};
 use titan_spec::batch::Batch;
 
 use crate::driver::notification::Notification;
-pub use host::{HostState, HostTally, display_word};
+pub use host::{HostStatus, HostTally, display_state_name};
 
-/// Most kinds of failures that are told apart.
-const MAX_FAILURE_KINDS: usize = 1_000;
+/// Maximum number of failure groups that are tracked.
+const MAX_FAILURE_GROUPS: usize = 1_000;
 
-/// Failures that differ only in the names in their reasons.
+/// Tasks whose failure reasons differ only in the names that they mention.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FailureKind {
-    /// True if the tasks are CANCELLED, because something that they waited for ended badly; otherwise they are FAILED.
+pub struct FailureGroup {
+    /// True if the tasks are CANCELLED because a dependency did not complete, and false if they are FAILED.
     pub is_cancelled: bool,
-    /// Reason of the first of them.
+    /// The reason of the first task.
     pub reason: String,
-    /// True if the reasons of others name other things.
-    pub is_varied: bool,
+    /// True if the reason of another task differs from `reason`.
+    pub has_varying_reasons: bool,
     pub tasks: Vec<TaskId>,
-    /// Hosts on which they were tried last.
+    /// The hosts on which the tasks' last attempts ran.
     pub hosts: SortedSet<HostId>,
 }
 
-impl FailureKind {
-    pub fn state(&self) -> &'static str {
+impl FailureGroup {
+    pub fn state_name(&self) -> &'static str {
         if self.is_cancelled { "CANCELLED" } else { "FAILED" }
     }
 }
 
+/// Statistics about a running batch, collected from its notifications.
 #[derive(Debug)]
-pub struct Tally {
-    pub begun: Instant,
+pub struct BatchTally {
+    pub started_at: Instant,
     pub hosts: Vec<HostTally>,
-    pub first_start: Option<Instant>,
-    /// Time at which the last task came to its end, good or bad.
-    pub last_end: Option<Instant>,
-    /// Time that completed attempts computed, summed.
-    pub compute: Duration,
-    /// Time from the starts of these attempts to their completions as seen here, summed.
-    pub turnaround: Duration,
-    /// Attempts that failed or were lost while they ran, and were followed by another.
+    pub first_task_started_at: Option<Instant>,
+    /// When the most recent task finished, successfully or not.
+    pub last_task_finished_at: Option<Instant>,
+    /// Total run time of the completed attempts.
+    pub compute_time: Duration,
+    /// Total time from start to completion of those attempts, as observed by this process.
+    pub turnaround_time: Duration,
+    /// Number of attempts that failed or were lost while running, and were retried.
     pub retries: u64,
     pub completed: u64,
-    pub failures: Vec<FailureKind>,
-    /// The place of each kind in `failures`, by whether it is CANCELLED and by the text that its reasons have in
-    /// common.
-    kinds: HashMap<(bool, String), usize>,
+    pub failures: Vec<FailureGroup>,
+    /// Maps `is_cancelled` and the normalized reason to an index into `failures`.
+    group_indexes: HashMap<(bool, String), usize>,
     /// True if the batch was asked to stop.
     pub is_stopping: bool,
-    /// Attempts that run, and since when, by task, and then by host.
+    /// The ID and start time of each running attempt.
     pub running: SortedMap<(TaskId, HostId), (AttemptId, Instant)>,
 }
 
-impl Tally {
-    /// Starts to count for a batch on hosts of these names.
-    pub fn new(names: impl IntoIterator<Item = String>) -> Self {
-        let host = |name| HostTally { name, ..HostTally::default() };
+impl BatchTally {
+    /// Creates an empty tally for the given hosts.
+    pub fn new(host_names: impl IntoIterator<Item = String>) -> Self {
+        let new_host = |name| HostTally { name, ..HostTally::default() };
         Self {
-            begun: Instant::now(),
-            hosts: names.into_iter().map(host).collect(),
-            first_start: None,
-            last_end: None,
-            compute: Duration::ZERO,
-            turnaround: Duration::ZERO,
+            started_at: Instant::now(),
+            hosts: host_names.into_iter().map(new_host).collect(),
+            first_task_started_at: None,
+            last_task_finished_at: None,
+            compute_time: Duration::ZERO,
+            turnaround_time: Duration::ZERO,
             retries: 0,
             completed: 0,
             failures: Vec::new(),
-            kinds: HashMap::new(),
+            group_indexes: HashMap::new(),
             is_stopping: false,
             running: SortedMap::new(),
         }
     }
 
-    /// Starts to count for a batch, from what has happened under its earlier managers.
-    pub fn restored(batch: &Batch, hosts: &[String], past: &Past) -> Self {
+    /// Creates a tally that includes the events recorded by the batch's earlier managers.
+    pub fn from_recovered(batch: &Batch, hosts: &[String], recovered: &RecoveredState) -> Self {
         let mut tally = Self::new(hosts.iter().cloned());
         for host in tally.hosts.iter_mut().filter(|host| batch.cluster.find_host(&host.name).is_none()) {
-            host.state = HostState::LeftOut;
+            host.state = HostStatus::Removed;
         }
-        tally.restore(past);
+        tally.restore(recovered);
         tally
     }
 
-    fn restore(&mut self, past: &Past) {
-        past.failed().for_each(|end| self.add_missed(end));
-        self.retries = past.retries();
+    fn restore(&mut self, recovered: &RecoveredState) {
+        recovered.reported_failures().for_each(|outcome| self.add_failure(outcome));
+        self.retries = recovered.retry_count();
         for (host, id) in self.hosts.iter_mut().zip((0..).map(HostId)) {
-            let counts = past.host_counts(id);
-            host.done = counts.completed;
+            let counts = recovered.host_counts(id);
+            host.completed = counts.completed;
             host.failed_attempts = counts.failed_attempts;
             host.faults = counts.faults;
         }
     }
 
-    /// Returns the hosts that the batch has.
-    pub fn present(&self) -> impl Iterator<Item = &HostTally> {
-        self.hosts.iter().filter(|host| host.state != HostState::LeftOut)
+    /// Returns the hosts that still belong to the batch.
+    pub fn current_hosts(&self) -> impl Iterator<Item = &HostTally> {
+        self.hosts.iter().filter(|host| host.state != HostStatus::Removed)
     }
 
-    pub fn name(&self, host: HostId) -> &str {
+    pub fn host_name(&self, host: HostId) -> &str {
         self.hosts.get(host.0 as usize).map_or("", |host| &host.name)
     }
 
-    fn host(&mut self, host: HostId) -> &mut HostTally {
-        // A download may hear of an added host before it has replayed the entry with its name.
+    fn host_mut(&mut self, host: HostId) -> &mut HostTally {
+        // A download may receive a notification about an added host before it has replayed the entry with the host's
+        // name.
         self.hosts.resize_with(self.hosts.len().max(host.0 as usize + 1), HostTally::default);
         &mut self.hosts[host.0 as usize]
     }
 
-    pub fn note(&mut self, note: &Notification) {
-        match note {
-            Notification::Joined { host, joined } => {
-                let tally = self.host(*host);
-                tally.state = HostState::Healthy;
-                tally.has_joined = true;
-                tally.is_hopeless = false;
-                tally.slots = joined.slots;
-                tally.sent_bytes += joined.stats.sent_bytes.unwrap_or(0);
+    pub fn on_notification(&mut self, notification: &Notification) {
+        match notification {
+            Notification::HostJoined { host, info } => {
+                let host_tally = self.host_mut(*host);
+                host_tally.state = HostStatus::Healthy;
+                host_tally.has_joined = true;
+                host_tally.has_permanent_error = false;
+                host_tally.slots = info.slots;
+                host_tally.agent_upload_bytes += info.launch_stats.sent_bytes.unwrap_or(0);
             }
-            Notification::Trouble { host, error } => {
-                self.host(*host).trouble = Some((error.reason.clone(), error.hint.clone()));
+            Notification::LaunchFailed { host, error } => {
+                self.host_mut(*host).last_error = Some((error.reason.clone(), error.hint.clone()));
             }
-            Notification::Lost { host, reason } => {
-                let host = self.host(*host);
-                // The reason why a host can't be reached says more than that it wasn't heard.
-                let is_known = host.state != HostState::Healthy && host.trouble.is_some();
-                host.state = HostState::Restarting;
-                if !is_known {
-                    host.trouble = Some((reason.clone(), None));
+            Notification::SessionLost { host, reason } => {
+                let host = self.host_mut(*host);
+                // A recorded connection error is more informative than the timeout that follows it.
+                let has_specific_reason = host.state != HostStatus::Healthy && host.last_error.is_some();
+                host.state = HostStatus::Restarting;
+                if !has_specific_reason {
+                    host.last_error = Some((reason.clone(), None));
                 }
             }
-            Notification::Down { host, error } => {
-                let host = self.host(*host);
-                host.state = HostState::Down;
-                host.is_hopeless =
+            Notification::HostDown { host, error } => {
+                let host = self.host_mut(*host);
+                host.state = HostStatus::Down;
+                host.has_permanent_error =
                     !host.has_joined && matches!(error.kind, LaunchErrorKind::Permanent | LaunchErrorKind::Rejected);
-                host.trouble = Some((error.reason.clone(), error.hint.clone()));
+                host.last_error = Some((error.reason.clone(), error.hint.clone()));
             }
-            Notification::Away { host, reason } => {
-                self.host(*host).state = HostState::Away;
-                self.host(*host).trouble = Some((reason.clone(), None));
+            Notification::Disconnected { host, reason } => {
+                self.host_mut(*host).state = HostStatus::Disconnected;
+                self.host_mut(*host).last_error = Some((reason.clone(), None));
             }
-            Notification::Queued { host, reason } => {
-                self.host(*host).state = HostState::Queued;
-                self.host(*host).trouble = Some((reason.clone(), None));
+            Notification::AllocationQueued { host, reason } => {
+                self.host_mut(*host).state = HostStatus::Queued;
+                self.host_mut(*host).last_error = Some((reason.clone(), None));
             }
-            Notification::Unneeded { host } => {
-                self.host(*host).state = HostState::Unused;
-                self.host(*host).trouble = None;
+            Notification::HostUnneeded { host } => {
+                self.host_mut(*host).state = HostStatus::Unused;
+                self.host_mut(*host).last_error = None;
             }
-            Notification::Back { host } => self.host(*host).state = HostState::Healthy,
+            Notification::Reconnected { host } => self.host_mut(*host).state = HostStatus::Healthy,
             Notification::HostAdded { host, name } => {
-                let host = self.host(*host);
+                let host = self.host_mut(*host);
                 host.name.clone_from(name);
-                if matches!(host.state, HostState::Down | HostState::LeftOut) {
-                    host.state = HostState::Starting;
+                if matches!(host.state, HostStatus::Down | HostStatus::Removed) {
+                    host.state = HostStatus::Starting;
                 }
             }
-            Notification::Manager(report) => self.report(report),
-            Notification::Missed(end) => {
-                self.add_missed(end);
-                self.stop_running(end.task, None);
-                self.last_end = Some(Instant::now());
+            Notification::Manager(report) => self.on_manager_report(report),
+            Notification::TaskNotCompleted(outcome) => {
+                self.add_failure(outcome);
+                self.stop_running(outcome.task, None);
+                self.last_task_finished_at = Some(Instant::now());
             }
             Notification::Stopping(_) | Notification::Cancelling => self.is_stopping = true,
-            Notification::Moved { host, traffic } => self.host(*host).traffic += *traffic,
+            Notification::BytesTransferred { host, traffic } => self.host_mut(*host).traffic += *traffic,
             Notification::ManagersUnreachable { .. }
-            | Notification::UpToDate
+            | Notification::DownloadCaughtUp
             | Notification::Blocked { .. }
-            | Notification::NoMoreTasks { .. }
-            | Notification::Left { .. }
+            | Notification::FeedFailed { .. }
+            | Notification::StrayProcesses { .. }
             | Notification::CheckpointSaved { .. }
-            | Notification::Remark { .. }
-            | Notification::Said { .. } => {}
+            | Notification::HostWarning { .. }
+            | Notification::ProtocolMessage { .. } => {}
         }
     }
 
-    fn report(&mut self, report: &Report) {
+    fn on_manager_report(&mut self, report: &ManagerReport) {
         match report {
-            Report::Started { task, host, attempt } => self.on_started(*task, *host, *attempt, Duration::ZERO),
-            Report::Adopted { task, host, attempt, elapsed } => self.on_started(*task, *host, *attempt, *elapsed),
-            Report::Completed { task, host, compute, process, .. } => {
-                self.on_completed(*task, *host, *compute);
-                // A result of an earlier batch was no work of the host.
-                let has_run = process.is_some() || !compute.is_zero();
-                self.host(*host).done += u64::from(has_run);
+            ManagerReport::Started { task, host, attempt } => self.on_started(*task, *host, *attempt, Duration::ZERO),
+            ManagerReport::Adopted { task, host, attempt, elapsed } => {
+                self.on_started(*task, *host, *attempt, *elapsed);
             }
-            Report::AttemptFailed { task, host, attempt, of, .. } => {
-                self.retries += u64::from(attempt < of);
-                self.host(*host).failed_attempts += 1;
+            ManagerReport::Completed { task, host, run_time, process, .. } => {
+                self.on_completed(*task, *host, *run_time);
+                // A result that is reused from an earlier batch does not count as work of the host.
+                let has_run = process.is_some() || !run_time.is_zero();
+                self.host_mut(*host).completed += u64::from(has_run);
+            }
+            ManagerReport::AttemptFailed { task, host, attempt_number, max_attempts, .. } => {
+                self.retries += u64::from(attempt_number < max_attempts);
+                self.host_mut(*host).failed_attempts += 1;
                 self.stop_running(*task, Some(*host));
             }
-            Report::Unhealthy { host, .. } => self.host(*host).state = HostState::Unhealthy,
-            Report::HealthyAgain { host } => self.host(*host).state = HostState::Healthy,
-            Report::Lost { host, .. } => self.on_lost(*host),
-            Report::TooSmall { host, slot_bytes, task_bytes } => {
+            ManagerReport::Unhealthy { host, .. } => self.host_mut(*host).state = HostStatus::Unhealthy,
+            ManagerReport::HealthyAgain { host } => self.host_mut(*host).state = HostStatus::Healthy,
+            ManagerReport::WorkerLost { host, .. } => self.on_worker_lost(*host),
+            ManagerReport::InsufficientMemory { host, slot_bytes, required_bytes } => {
                 let size = titan_config::units::human_size;
-                let reason =
-                    format!("each slot has {} of memory, but a task needs {}", size(*slot_bytes), size(*task_bytes));
-                self.host(*host).trouble = Some((reason, None));
-                self.host(*host).is_too_small = true;
+                let reason = format!(
+                    "each slot has {} of memory, but a task needs {}",
+                    size(*slot_bytes),
+                    size(*required_bytes)
+                );
+                self.host_mut(*host).last_error = Some((reason, None));
+                self.host_mut(*host).has_insufficient_memory = true;
             }
-            Report::HostLacks { task, host, .. } | Report::Requeued { task, host, .. } => {
+            ManagerReport::HostExcluded { task, host, .. } | ManagerReport::Requeued { task, host, .. } => {
                 self.stop_running(*task, Some(*host));
             }
-            Report::HostFault { host } => self.host(*host).faults += 1,
-            Report::Quarantined { host, faults, reason, .. } => {
-                self.host(*host).is_quarantined = true;
-                self.host(*host).trouble = Some((format!("{faults} consecutive host failures (last: {reason})"), None));
+            ManagerReport::HostFault { host } => self.host_mut(*host).faults += 1,
+            ManagerReport::Quarantined { host, consecutive_faults, reason, .. } => {
+                self.host_mut(*host).is_quarantined = true;
+                self.host_mut(*host).last_error =
+                    Some((format!("{consecutive_faults} consecutive host failures (last: {reason})"), None));
             }
-            Report::Released { host, .. } => self.host(*host).is_quarantined = false,
-            Report::SetupFailed { task, host, reason } => {
+            ManagerReport::QuarantineLifted { host, .. } => self.host_mut(*host).is_quarantined = false,
+            ManagerReport::SetupFailed { task, host, reason } => {
                 self.stop_running(*task, Some(*host));
-                self.host(*host).trouble = Some((reason.clone(), None));
+                self.host_mut(*host).last_error = Some((reason.clone(), None));
             }
-            Report::Reopened { tasks } => self.remove_missed(tasks),
-            Report::NoneUp { .. }
-            | Report::Control(_)
-            | Report::Ready { .. }
-            | Report::Unready { .. }
-            | Report::Late { .. }
-            | Report::Held { .. }
-            | Report::Speculated { .. }
-            | Report::Crowded { .. } => {}
+            ManagerReport::Reopened { tasks } => self.remove_failures(tasks),
+            ManagerReport::NoHostsUp { .. }
+            | ManagerReport::Control(_)
+            | ManagerReport::ReplicaReady { .. }
+            | ManagerReport::ReplicaUnready { .. }
+            | ManagerReport::LateOutcome { .. }
+            | ManagerReport::TasksHeld { .. }
+            | ManagerReport::SpeculationStarted { .. }
+            | ManagerReport::SlotsReduced { .. } => {}
         }
     }
 
     fn on_started(&mut self, task: TaskId, host: HostId, attempt: AttemptId, elapsed: Duration) {
         let now = Instant::now();
-        self.first_start.get_or_insert(now);
+        self.first_task_started_at.get_or_insert(now);
         if self.running.insert((task, host), (attempt, now.checked_sub(elapsed).unwrap_or(now))).is_none() {
-            self.host(host).running += 1;
+            self.host_mut(host).running += 1;
         }
     }
 
-    fn on_completed(&mut self, task: TaskId, host: HostId, compute: Duration) {
+    fn on_completed(&mut self, task: TaskId, host: HostId, compute_time: Duration) {
         let now = Instant::now();
         self.completed += 1;
-        self.last_end = Some(now);
-        self.compute += compute;
-        self.turnaround += self.running.get(&(task, host)).map_or(compute, |(_, since)| now - *since);
+        self.last_task_finished_at = Some(now);
+        self.compute_time += compute_time;
+        self.turnaround_time +=
+            self.running.get(&(task, host)).map_or(compute_time, |(_, started_at)| now - *started_at);
         self.stop_running(task, None);
     }
 
-    fn on_lost(&mut self, host: HostId) {
-        self.retries += self.host(host).running;
-        self.host(host).running = 0;
-        self.running.retain(|(_, at), _| *at != host);
+    fn on_worker_lost(&mut self, host: HostId) {
+        self.retries += self.host_mut(host).running;
+        self.host_mut(host).running = 0;
+        self.running.retain(|(_, running_host), _| *running_host != host);
     }
 
-    /// Notes that a task doesn't run any more on that host, or on any.
-    fn stop_running(&mut self, task: TaskId, only: Option<HostId>) {
-        let (first, last) = match only {
+    /// Records that a task has stopped running on `only_host`, or on all hosts if that is `None`.
+    fn stop_running(&mut self, task: TaskId, only_host: Option<HostId>) {
+        let (first, last) = match only_host {
             Some(host) => (host, host),
             None => (HostId(0), HostId(u32::MAX)),
         };
         while let Some((&(_, host), _)) = self.running.range((task, first)..=(task, last)).next() {
             self.running.remove(&(task, host));
-            self.host(host).running -= 1;
+            self.host_mut(host).running -= 1;
         }
     }
 
-    /// Counts a task that ended otherwise than COMPLETED.
-    pub(crate) fn add_missed(&mut self, end: &TaskEnd) {
-        let is_cancelled = end.state == Lifecycle::Cancelled;
-        // A task without a reason was cancelled with all others, and isn't reported by itself.
-        let Some(reason) = &end.reason else { return };
-        let like = (is_cancelled, kind_of(reason));
-        if let Some(place) = self.kinds.get(&like) {
-            let kind = &mut self.failures[*place];
-            kind.is_varied |= kind.reason != *reason;
-            kind.tasks.push(end.task);
-            kind.hosts.extend(end.host);
-        } else if self.failures.len() < MAX_FAILURE_KINDS {
-            let hosts = end.host.into_iter().collect();
+    /// Counts a task that is FAILED or CANCELLED.
+    pub(crate) fn add_failure(&mut self, outcome: &TaskOutcome) {
+        let is_cancelled = outcome.state == TaskLifecycle::Cancelled;
+        // A task without a reason was cancelled with the whole batch, and is not reported individually.
+        let Some(reason) = &outcome.reason else { return };
+        let key = (is_cancelled, normalize_reason(reason));
+        if let Some(index) = self.group_indexes.get(&key) {
+            let group = &mut self.failures[*index];
+            group.has_varying_reasons |= group.reason != *reason;
+            group.tasks.push(outcome.task);
+            group.hosts.extend(outcome.host);
+        } else if self.failures.len() < MAX_FAILURE_GROUPS {
+            let hosts = outcome.host.into_iter().collect();
             let reason = reason.clone();
-            let is_varied = false;
-            let tasks = vec![end.task];
-            self.kinds.insert(like, self.failures.len());
-            self.failures.push(FailureKind { is_cancelled, reason, is_varied, tasks, hosts });
+            let has_varying_reasons = false;
+            let tasks = vec![outcome.task];
+            self.group_indexes.insert(key, self.failures.len());
+            self.failures.push(FailureGroup { is_cancelled, reason, has_varying_reasons, tasks, hosts });
         }
     }
 
-    fn remove_missed(&mut self, tasks: &SortedSet<TaskId>) {
-        for kind in &mut self.failures {
-            let before = kind.tasks.len();
-            kind.tasks.retain(|task| !tasks.contains(task));
-            self.retries += if kind.is_cancelled { 0 } else { (before - kind.tasks.len()) as u64 };
+    fn remove_failures(&mut self, tasks: &SortedSet<TaskId>) {
+        for group in &mut self.failures {
+            let previous_len = group.tasks.len();
+            group.tasks.retain(|task| !tasks.contains(task));
+            self.retries += if group.is_cancelled { 0 } else { (previous_len - group.tasks.len()) as u64 };
         }
-        self.failures.retain(|kind| !kind.tasks.is_empty());
-        self.kinds = self.failures.iter().map(|kind| (kind.is_cancelled, kind_of(&kind.reason))).zip(0..).collect();
+        self.failures.retain(|group| !group.tasks.is_empty());
+        self.group_indexes =
+            self.failures.iter().map(|group| (group.is_cancelled, normalize_reason(&group.reason))).zip(0..).collect();
     }
 
-    /// Takes over what the user has set for hosts, also under earlier managers.
-    pub fn observe(&mut self, controls: &Controls) {
+    /// Applies the user's changes to hosts, including those made under earlier managers.
+    pub fn apply_controls(&mut self, controls: &ControlState) {
         for (host, id) in self.hosts.iter_mut().zip((0..).map(HostId)) {
-            host.is_drained = controls.drained.contains(&id);
-            host.is_declared_dead = controls.down.contains(&id);
-            host.slots = controls.slots.get(&id).copied().unwrap_or(host.slots);
+            host.is_drained = controls.drained_hosts.contains(&id);
+            host.is_declared_dead = controls.down_hosts.contains(&id);
+            host.slots = controls.slot_overrides.get(&id).copied().unwrap_or(host.slots);
         }
     }
 
-    /// Estimates the time until the end. None before some tasks are done, and when only the last ones run, since it
-    /// isn't known how long those take.
-    pub fn remaining(&self, waiting: u64) -> Option<Duration> {
-        const ENOUGH: u64 = 4;
-        if self.completed < ENOUGH || waiting == 0 {
+    /// Estimates the time until the batch finishes.
+    ///
+    /// Returns `None` until a few tasks have completed. Also returns `None` if no tasks are waiting, because the
+    /// duration of the last running tasks is unknown.
+    pub fn estimate_remaining(&self, waiting_tasks: u64) -> Option<Duration> {
+        const MIN_COMPLETED_TASKS: u64 = 4;
+        if self.completed < MIN_COMPLETED_TASKS || waiting_tasks == 0 {
             return None;
         }
-        let spent = self.first_start?.elapsed();
+        let elapsed = self.first_task_started_at?.elapsed();
         let running: u64 = self.hosts.iter().map(|host| host.running).sum();
-        let left = waiting as f64 + running as f64 / 2.0;
-        Some(spent.mul_f64(left / self.completed as f64))
+        let remaining_tasks = waiting_tasks as f64 + running as f64 / 2.0;
+        Some(elapsed.mul_f64(remaining_tasks / self.completed as f64))
     }
 
-    /// Divides the wall time into its parts.
-    pub fn division(&self, ended: Instant) -> Division {
-        let first = self.first_start.unwrap_or(ended);
-        let last = self.last_end.unwrap_or(first).max(first);
-        let work = last - first;
-        let share = match self.turnaround.as_secs_f64() {
+    /// Breaks the batch's wall time down into phases.
+    pub fn wall_time_breakdown(&self, ended_at: Instant) -> WallTimeBreakdown {
+        let first_start = self.first_task_started_at.unwrap_or(ended_at);
+        let last_finish = self.last_task_finished_at.unwrap_or(first_start).max(first_start);
+        let work_time = last_finish - first_start;
+        let compute_fraction = match self.turnaround_time.as_secs_f64() {
             0.0 => 1.0,
-            turnaround => (self.compute.as_secs_f64() / turnaround).clamp(0.0, 1.0),
+            turnaround_secs => (self.compute_time.as_secs_f64() / turnaround_secs).clamp(0.0, 1.0),
         };
         // A task's turnaround includes its wait in the agent's queue, during which the slots compute other tasks.
         let slots: u32 = self.hosts.iter().map(|host| host.slots).sum();
-        let per_slot = self.compute.checked_div(slots).unwrap_or_default();
-        let compute = work.mul_f64(share).max(per_slot).min(work);
-        Division { start_up: first - self.begun, compute, transfer: work - compute, encoding: ended - last }
-    }
-}
-
-/// Takes the names out of a reason, so that failures of one kind have the same text. Names are text in quotes, the word
-/// after "output", and the number after a "task" at the beginning.
-fn kind_of(reason: &str) -> String {
-    let mut kind: Vec<&str> = Vec::new();
-    let mut in_quotes = false;
-    for word in reason.split(' ') {
-        let bare = word.trim_end_matches([':', ',', ';', '.']);
-        let begins = !in_quotes && word.starts_with('\'');
-        if in_quotes || begins {
-            in_quotes = !bare.ends_with('\'') || (begins && bare.len() == 1);
-            kind.extend(begins.then_some("''"));
-        } else if kind.last() == Some(&"output") || kind == ["task"] {
-            kind.push("''");
-        } else {
-            kind.push(word);
+        let compute_per_slot = self.compute_time.checked_div(slots).unwrap_or_default();
+        let compute = work_time.mul_f64(compute_fraction).max(compute_per_slot).min(work_time);
+        WallTimeBreakdown {
+            startup: first_start - self.started_at,
+            compute,
+            transfer: work_time - compute,
+            encoding: ended_at - last_finish,
         }
     }
-    kind.join(" ")
 }
 
-/// The parts of the wall time; together they are all of it.
+/// Removes the names from a failure reason, so that similar failures have the same text.
+///
+/// A name is quoted text, the word after "output", or the number after a leading "task".
+fn normalize_reason(reason: &str) -> String {
+    let mut words: Vec<&str> = Vec::new();
+    let mut in_quotes = false;
+    for word in reason.split(' ') {
+        let trimmed = word.trim_end_matches([':', ',', ';', '.']);
+        let opens_quote = !in_quotes && word.starts_with('\'');
+        if in_quotes || opens_quote {
+            in_quotes = !trimmed.ends_with('\'') || (opens_quote && trimmed.len() == 1);
+            words.extend(opens_quote.then_some("''"));
+        } else if words.last() == Some(&"output") || words == ["task"] {
+            words.push("''");
+        } else {
+            words.push(word);
+        }
+    }
+    words.join(" ")
+}
+
+/// The phases of a batch. They add up to its wall time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Division {
-    /// Time until the first task ran.
-    pub start_up: Duration,
-    /// The part of the time from the first start to the last completion that tasks were computed in.
+pub struct WallTimeBreakdown {
+    /// Time until the first task started.
+    pub startup: Duration,
+    /// The share of the time between the first start and the last completion that was spent computing.
     pub compute: Duration,
-    /// The rest of that time.
+    /// The rest of the time between the first start and the last completion.
     pub transfer: Duration,
-    /// Time after the last completion: encoding the rest, flushing, renaming.
+    /// Time after the last completion, spent encoding, flushing and renaming the outputs.
     pub encoding: Duration,
 }
 
@@ -387,33 +406,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waiting_for_a_busy_slot_is_not_transfer_time() {
-        let mut tally = Tally::new(["a".to_owned()]);
+    fn waiting_for_busy_slot_is_not_transfer_time() {
+        let mut tally = BatchTally::new(["a".to_owned()]);
         let second = Duration::from_secs(1);
         let start = Instant::now();
-        tally.first_start = Some(start);
-        tally.last_end = Some(start + 10 * second);
+        tally.first_task_started_at = Some(start);
+        tally.last_task_finished_at = Some(start + 10 * second);
         tally.hosts[0].slots = 2;
-        tally.compute = 18 * second;
-        tally.turnaround = 40 * second;
-        let Division { compute, transfer, .. } = tally.division(start + 10 * second);
+        tally.compute_time = 18 * second;
+        tally.turnaround_time = 40 * second;
+        let WallTimeBreakdown { compute, transfer, .. } = tally.wall_time_breakdown(start + 10 * second);
         assert_eq!((compute, transfer), (9 * second, second));
     }
 
     #[test]
-    fn failures_of_one_kind_differ_in_names_only() {
-        for (one, other) in [
+    fn normalized_reasons_ignore_only_names() {
+        for (reason, other_reason) in [
             ("its input 'a b' isn't there", "its input 'c' isn't there"),
             ("it made no output o/7", "it made no output o/8"),
             ("cannot write its output a: No space left", "cannot write its output b: No space left"),
             ("task 1 of a FAILED", "task 22 of a FAILED"),
         ] {
-            assert_eq!(kind_of(one), kind_of(other));
+            assert_eq!(normalize_reason(reason), normalize_reason(other_reason));
         }
-        for (one, other) in
+        for (reason, other_reason) in
             [("exit 3", "exit 4"), ("can't open 'a' here", "can't open 'a' there"), ("task 1 of a", "task 1 of b")]
         {
-            assert_ne!(kind_of(one), kind_of(other));
+            assert_ne!(normalize_reason(reason), normalize_reason(other_reason));
         }
     }
 }

@@ -4,66 +4,66 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
-use titan_config::pattern::shell;
-use titan_config::values::split::Chunk;
+use titan_config::templates::shell;
+use titan_config::values::split::InputChunk;
 use titan_project::files::TaskFiles;
-use titan_project::files::chunk::{Position, TaskChunk};
-use titan_proto::command::{Checkpoint, CommandTask, Secret, Word};
+use titan_project::files::chunk::{ChunkPosition, TaskChunk};
+use titan_proto::command::{CheckpointConfig, CommandArg, CommandTask, Secret};
 use titan_proto::files::BlobId;
 use titan_proto::id::JobId;
-use titan_proto::message::Part;
-use titan_spec::batch::job::words_of;
-use titan_spec::batch::{Array, InputSpec, Job, Run, Stdin, Workdir};
-use titan_spec::paths::{Input, Output};
-use titan_store::intake;
+use titan_proto::message::TaskPayload;
+use titan_spec::batch::job::expand_command;
+use titan_spec::batch::{InputSpec, Job, RunSpec, StdinSpec, TaskArray, Workdir};
+use titan_spec::paths::{DeclaredInput, DeclaredOutput};
+use titan_store::saved_pipe;
 
-use super::table::Table;
-use super::{Asked, JobTasks, TaskError, identity_of};
+use super::table::ValueTable;
+use super::{JobTasks, TaskError, TaskInvocation, hash_identity};
 
-/// Empty stdin. It exists on every host, and tasks read it by default.
-const NOTHING: &[u8] = b"/dev/null";
+/// The default stdin of a task. It exists on every host, so it is never uploaded.
+const DEV_NULL: &[u8] = b"/dev/null";
 
 #[derive(Debug)]
 pub struct CommandTasks {
     pub(crate) job: Job,
     pub(crate) values: TaskValues,
-    /// True if each task runs in a folder of its own.
-    pub(crate) in_scratch: bool,
-    /// True if nothing but its files matters of what a task has done. It needn't run again as long as they are there.
-    pub(crate) leaves_only_files: bool,
+    /// True if each task runs in its own scratch directory.
+    pub(crate) runs_in_scratch: bool,
+    /// True if a task's only effect is its output files, so that it need not run again as long as they exist.
+    pub(crate) is_reusable: bool,
     /// Hash of the services that the tasks use, if there are any.
-    pub(crate) served_by: Option<BlobId>,
-    /// Jobs that the tasks wait for without being given their files.
-    pub(crate) follows: Vec<JobId>,
-    /// Folder that a relative workdir is relative to; None if the host decides that.
+    pub(crate) services_hash: Option<BlobId>,
+    /// Jobs that the tasks wait for without receiving their output files.
+    pub(crate) order_only_dependencies: Vec<JobId>,
+    /// The directory that a relative workdir is resolved against. `None` if the host resolves it.
     pub(crate) root: Option<PathBuf>,
-    /// File that is kept as the stdin of all tasks.
-    pub(crate) kept_stdin: PathBuf,
+    /// The file in which titan's stdin is saved for the tasks.
+    pub(crate) saved_stdin_path: PathBuf,
 }
 
-/// Place of the values of tasks.
+/// Where the values of a job's tasks come from.
 #[derive(Debug)]
 pub enum TaskValues {
-    Array(Array),
-    Table(Table),
-    /// The only task has none, and is known by its host.
+    Array(TaskArray),
+    Table(ValueTable),
+    /// The job has a single task without values, which is identified by the name of its host.
     OnHost(String),
 }
 
 impl CommandTasks {
-    /// Returns the number by which the task and people know it, from 1.
+    /// Returns the task's 1-based number, as seen by the task itself and by the user.
     fn number(&self, index: u32) -> u64 {
         let position = if let TaskValues::Array(array) = &self.values { array.position(index) } else { index };
         u64::from(position) + 1
     }
 
-    /// Returns the values of the unfinished tasks, if the job grows.
-    pub(crate) fn table(&self) -> Option<&Table> {
+    /// Returns the value table, if the job's tasks are created while the batch runs.
+    pub(crate) fn table(&self) -> Option<&ValueTable> {
         if let TaskValues::Table(table) = &self.values { Some(table) } else { None }
     }
 
-    /// Returns the values that are filled in, if the task is still under way.
-    fn filled(&self, index: u32) -> Option<Vec<Vec<u8>>> {
+    /// Returns the values to substitute for a task's placeholders, or `None` if the task has been released.
+    fn substitution_values(&self, index: u32) -> Option<Vec<Vec<u8>>> {
         match &self.values {
             TaskValues::Array(array) => Some(array.values(index)),
             TaskValues::Table(table) => table.get(index),
@@ -71,48 +71,51 @@ impl CommandTasks {
         }
     }
 
-    /// Returns the command of a task with these values, so that it can be pasted into sh.
+    /// Returns the command of a task with these values, quoted for `sh`.
     pub(crate) fn command_line(&self, values: &[Vec<u8>], index: u32) -> Vec<u8> {
         command_line(&self.job, values, self.number(index))
     }
 
-    /// Returns the folder on the host in which the task runs, if the job names one.
-    fn folder(&self, values: &[Vec<u8>], number: u64) -> Option<Vec<u8>> {
-        let Workdir::Named(folder) = &self.job.workdir else { return None };
-        let folder = folder.text(values, number);
-        // `~/` is the home on the host where the task runs.
-        let Some(root) = self.root.as_ref().filter(|_| !folder.starts_with(b"~/")) else { return Some(folder) };
-        Some(root.join(OsStr::from_bytes(&folder)).into_os_string().into_vec())
+    /// Returns the task's working directory on the host, if the job specifies one.
+    fn workdir(&self, values: &[Vec<u8>], number: u64) -> Option<Vec<u8>> {
+        let Workdir::Path(dir) = &self.job.workdir else { return None };
+        let dir = dir.expand_text(values, number);
+        // `~/` refers to the home directory on the host that runs the task.
+        let Some(root) = self.root.as_ref().filter(|_| !dir.starts_with(b"~/")) else { return Some(dir) };
+        Some(root.join(OsStr::from_bytes(&dir)).into_os_string().into_vec())
     }
 
-    /// Returns the path of a task's stdin, as seen from where the task runs. None: it is empty.
+    /// Returns the path of a task's stdin, as seen from its working directory. Returns `None` if stdin is empty or a
+    /// chunk.
     fn stdin(&self, values: &[Vec<u8>], number: u64) -> Option<Vec<u8>> {
         let file = match &self.job.stdin {
-            Stdin::Nothing | Stdin::PipeChunk | Stdin::FileChunk { .. } | Stdin::Part { .. } => return None,
-            Stdin::File(file) => Some(file.text(values, number)).filter(|file| file != NOTHING)?,
-            Stdin::Kept => self.kept_stdin.as_os_str().as_bytes().to_vec(),
+            StdinSpec::Null | StdinSpec::PipeChunk | StdinSpec::FileChunk { .. } | StdinSpec::FilePart { .. } => {
+                return None;
+            }
+            StdinSpec::File(file) => Some(file.expand_text(values, number)).filter(|file| file != DEV_NULL)?,
+            StdinSpec::Saved => self.saved_stdin_path.as_os_str().as_bytes().to_vec(),
         };
-        if !self.in_scratch {
+        if !self.runs_in_scratch {
             return Some(file);
         }
-        Input::from_anywhere(&file).map(|input| input.own_place().to_vec()).ok()
+        DeclaredInput::from_any_path(&file).map(|input| input.task_path().to_vec()).ok()
     }
 
-    fn files_of(&self, values: &[Vec<u8>], number: u64) -> Result<TaskFiles, TaskError> {
-        let mut files = files(&self.job, values, number, self.in_scratch)?;
-        if self.in_scratch && self.job.stdin == Stdin::Kept {
-            files.inputs.push(Input::from_anywhere(self.kept_stdin.as_os_str().as_bytes())?);
+    fn files_for_values(&self, values: &[Vec<u8>], number: u64) -> Result<TaskFiles, TaskError> {
+        let mut files = task_files(&self.job, values, number, self.runs_in_scratch)?;
+        if self.runs_in_scratch && self.job.stdin == StdinSpec::Saved {
+            files.inputs.push(DeclaredInput::from_any_path(self.saved_stdin_path.as_os_str().as_bytes())?);
         }
-        if let (Stdin::PipeChunk, Some(chunk)) = (&self.job.stdin, &mut files.chunk) {
-            chunk.path.clone_from(&self.kept_stdin);
+        if let (StdinSpec::PipeChunk, Some(chunk)) = (&self.job.stdin, &mut files.chunk) {
+            chunk.path.clone_from(&self.saved_stdin_path);
         }
         Ok(files)
     }
 
-    /// Returns the variables that differ from task to task, or all of them.
-    fn env(&self, values: &[Vec<u8>], number: u64, all: bool) -> Vec<(Vec<u8>, Secret<Word>)> {
-        let wanted = self.job.env.iter().filter(|variable| all || variable.value.has_holes());
-        wanted.map(|variable| (variable.name.clone(), Secret(variable.value.whole(values, number)))).collect()
+    /// Returns the environment variables that contain placeholders, and with `include_static` also all others.
+    fn env(&self, values: &[Vec<u8>], number: u64, include_static: bool) -> Vec<(Vec<u8>, Secret<CommandArg>)> {
+        let variables = self.job.env.iter().filter(|variable| include_static || variable.value.has_placeholders());
+        variables.map(|variable| (variable.name.clone(), Secret(variable.value.expand(values, number)))).collect()
     }
 }
 
@@ -132,55 +135,56 @@ impl JobTasks for CommandTasks {
     }
 
     fn reopen(&self, index: u32, values: Vec<Vec<u8>>) {
-        self.table().inspect(|table| table.put_back(index, values));
+        self.table().inspect(|table| table.reinsert(index, values));
     }
 
-    fn part(&self, index: u32) -> Part {
-        self.table().inspect(|table| table.stop_waiting(index));
-        let filled = self.filled(index);
+    fn payload(&self, index: u32) -> TaskPayload {
+        self.table().inspect(|table| table.mark_dispatched(index));
+        let known_values = self.substitution_values(index);
         let number = self.number(index);
-        let values = filled.as_deref().unwrap_or_default();
-        Part::Command(Box::new(CommandTask {
-            words: if filled.is_some() { words_of(&self.job.run, values, number) } else { Vec::new() },
+        let values = known_values.as_deref().unwrap_or_default();
+        TaskPayload::Command(Box::new(CommandTask {
+            args: if known_values.is_some() { expand_command(&self.job.run, values, number) } else { Vec::new() },
             number,
             env: self.env(values, number, false),
-            folder: self.folder(values, number),
+            workdir: self.workdir(values, number),
             stdin: self.stdin(values, number),
             inputs: Vec::new(),
             outputs: Vec::new(),
             // An invalid path fails the task when its files are listed.
             checkpoint: self.job.checkpoint.as_ref().and_then(|checkpoint| {
                 let interval_ms = u64::try_from(checkpoint.interval.as_millis()).unwrap_or(u64::MAX);
-                Some(Checkpoint { path: checkpoint.place(values, number).ok()?, interval_ms })
+                Some(CheckpointConfig { path: checkpoint.expand_path(values, number).ok()?, interval_ms })
             }),
         }))
     }
 
     fn files(&self, index: u32) -> Result<TaskFiles, TaskError> {
-        self.filled(index).map_or(Ok(TaskFiles::default()), |values| self.files_of(&values, self.number(index)))
+        self.substitution_values(index)
+            .map_or(Ok(TaskFiles::default()), |values| self.files_for_values(&values, self.number(index)))
     }
 
-    /// Returns the identity of a task of an array. Later batches know those of other jobs by nothing.
+    /// Only the tasks of an array have an identity. A later batch cannot recognize those of other jobs.
     fn identity(&self, index: u32) -> Option<BlobId> {
         let TaskValues::Array(array) = &self.values else { return None };
-        if !self.leaves_only_files {
+        if !self.is_reusable {
             return None;
         }
         let values = array.values(index);
         let number = self.number(index);
         let outputs = self.files(index).map(|files| files.outputs).unwrap_or_default();
         let outputs: Vec<_> =
-            outputs.iter().map(|output| (&output.pattern, output.folder.as_os_str().as_bytes())).collect();
-        let words = words_of(&self.job.run, &values, number);
+            outputs.iter().map(|output| (&output.pattern, output.local_dir.as_os_str().as_bytes())).collect();
+        let args = expand_command(&self.job.run, &values, number);
         let env = self.env(&values, number, true);
-        let folder = self.folder(&values, number);
+        let workdir = self.workdir(&values, number);
         let stdin = self.stdin(&values, number);
-        let identity = identity_of(&("command", words, env, folder, stdin, &self.job.setup, outputs));
-        Some(self.served_by.map_or(identity, |services| identity_of(&(identity, services))))
+        let identity = hash_identity(&("command", args, env, workdir, stdin, &self.job.setup, outputs));
+        Some(self.services_hash.map_or(identity, |services_hash| hash_identity(&(identity, services_hash))))
     }
 
-    fn follows(&self) -> &[JobId] {
-        &self.follows
+    fn order_only_dependencies(&self) -> &[JobId] {
+        &self.order_only_dependencies
     }
 
     fn has_shared_inputs(&self) -> bool {
@@ -190,111 +194,117 @@ impl JobTasks for CommandTasks {
     fn values(&self, index: u32) -> Vec<Vec<u8>> {
         match &self.values {
             TaskValues::OnHost(host) => vec![host.clone().into_bytes()],
-            _ => self.filled(index).unwrap_or_default(),
+            _ => self.substitution_values(index).unwrap_or_default(),
         }
     }
 
     fn command(&self, index: u32) -> Option<Vec<u8>> {
-        self.filled(index).map(|values| self.command_line(&values, index))
+        self.substitution_values(index).map(|values| self.command_line(&values, index))
     }
 
-    fn finish_chunk(&self, index: u32) -> Option<Chunk> {
-        let chunk = self.job.stdin.is_chunk().then(|| Chunk::from_values(&self.filled(index)?))?;
-        self.table().inspect(|table| table.stop_waiting(index));
+    fn finish_chunk(&self, index: u32) -> Option<InputChunk> {
+        let chunk = self.job.stdin.is_chunk().then(|| InputChunk::from_values(&self.substitution_values(index)?))?;
+        self.table().inspect(|table| table.mark_dispatched(index));
         chunk
     }
 
-    fn conclude(&self, index: u32) -> Asked {
+    fn release(&self, index: u32) -> TaskInvocation {
         let Some(table) = self.table() else {
-            return Asked { values: self.values(index), command: self.command(index).unwrap_or_default() };
+            return TaskInvocation { values: self.values(index), command: self.command(index).unwrap_or_default() };
         };
         let values = table.take(index);
-        Asked { command: self.command_line(&values, index), values }
+        TaskInvocation { command: self.command_line(&values, index), values }
     }
 }
 
-/// Returns the command of a task, so that it can be pasted into sh.
+/// Returns the command of a task, quoted for `sh`.
 pub fn command_line(job: &Job, values: &[Vec<u8>], number: u64) -> Vec<u8> {
-    let words: Vec<Vec<u8>> = words_of(&job.run, values, number).iter().map(Word::shown).collect();
-    let line = || match &job.run {
-        Run::Shell(_) => shell::script_for_paste(words.last().map(Vec::as_slice).unwrap_or_default()),
-        _ => shell::for_paste(&words),
+    let args: Vec<Vec<u8>> = expand_command(&job.run, values, number).iter().map(CommandArg::preview).collect();
+    let format_line = || match &job.run {
+        RunSpec::Shell(_) => shell::format_script(args.last().map(Vec::as_slice).unwrap_or_default()),
+        _ => shell::join_quoted(&args),
     };
-    match (&job.stdin, job.stdin.is_chunk().then(|| Chunk::from_values(values)).flatten()) {
-        (Stdin::FileChunk { path, .. }, Some(chunk)) => {
-            [&chunk_command(path, &chunk)[..], b" | ", &shell::for_paste(&words)].concat()
+    match (&job.stdin, job.stdin.is_chunk().then(|| InputChunk::from_values(values)).flatten()) {
+        (StdinSpec::FileChunk { path, .. }, Some(chunk)) => {
+            [&chunk_command(path, &chunk)[..], b" | ", &shell::join_quoted(&args)].concat()
         }
-        (_, Some(_)) => [line(), b" # stdin: ".to_vec(), values.concat()].concat(),
-        (_, None) => line(),
+        (_, Some(_)) => [format_line(), b" # stdin: ".to_vec(), values.concat()].concat(),
+        (_, None) => format_line(),
     }
 }
 
 /// Returns a shell command that prints a chunk of a file.
-fn chunk_command(path: &Path, Chunk { header_bytes, body }: &Chunk) -> Vec<u8> {
-    let file = shell::for_paste(&[path.as_os_str().as_bytes().to_vec()]);
-    let from = format!("tail -c +{} <", body.start + 1);
-    let limit = format!(" | head -c {}", body.end - body.start);
-    let body = [from.as_bytes(), &file, limit.as_bytes()].concat();
+fn chunk_command(path: &Path, InputChunk { header_bytes, body }: &InputChunk) -> Vec<u8> {
+    let file = shell::join_quoted(&[path.as_os_str().as_bytes().to_vec()]);
+    let tail = format!("tail -c +{} <", body.start + 1);
+    let head = format!(" | head -c {}", body.end - body.start);
+    let body = [tail.as_bytes(), &file, head.as_bytes()].concat();
     match header_bytes {
         0 => body,
         _ => [format!("{{ head -c {header_bytes} <").as_bytes(), &file, b"; ", &body, b"; }"].concat(),
     }
 }
 
-/// Returns the files of a task, without those that all tasks are given. A task that runs in a folder of its own is also given its stdin.
-/// Fails if a value makes an invalid path.
-pub fn files(job: &Job, values: &[Vec<u8>], number: u64, in_scratch: bool) -> Result<TaskFiles, TaskError> {
-    let shared = if job.after.is_empty() { Vec::new() } else { job.base.clone() };
-    let mut files = TaskFiles { shared, is_synced: job.sync.is_some(), ..TaskFiles::default() };
-    job.checkpoint.iter().try_for_each(|checkpoint| checkpoint.place(values, number).map(drop))?;
+/// Returns the files of a task, excluding the inputs that all tasks share. If the task runs in a scratch directory, its
+/// stdin file is an input too.
+///
+/// Fails if a value expands to an invalid path.
+pub fn task_files(job: &Job, values: &[Vec<u8>], number: u64, runs_in_scratch: bool) -> Result<TaskFiles, TaskError> {
+    let shared_inputs = if job.dependencies.is_empty() { Vec::new() } else { job.shared_inputs.clone() };
+    let mut files = TaskFiles { shared_inputs, is_synced: job.sync.is_some(), ..TaskFiles::default() };
+    job.checkpoint.iter().try_for_each(|checkpoint| checkpoint.expand_path(values, number).map(drop))?;
     for input in &job.inputs {
         match input {
-            InputSpec::OfJob(other) => files.of_jobs.push(*other),
+            InputSpec::JobOutputs(other_job) => files.input_jobs.push(*other_job),
             InputSpec::Path(pattern) => {
-                for path in pattern.paths(values, number) {
-                    files.inputs.push(Input::new(&path, pattern.has_glob())?);
+                for path in pattern.expand_paths(values, number) {
+                    files.inputs.push(DeclaredInput::new(&path, pattern.has_glob())?);
                 }
             }
             InputSpec::Mapped { from, to } => {
-                let to = Input::new(&to.text(values, number), false)?.text;
-                let from = Input::from_anywhere(&from.text(values, number))?;
-                files.inputs.push(Input { place: Some(to), ..from });
+                let to = DeclaredInput::new(&to.expand_text(values, number), false)?.local_path;
+                let from = DeclaredInput::from_any_path(&from.expand_text(values, number))?;
+                files.inputs.push(DeclaredInput { destination: Some(to), ..from });
             }
         }
     }
-    if let Stdin::File(stdin) = &job.stdin
-        && in_scratch
+    if let StdinSpec::File(stdin) = &job.stdin
+        && runs_in_scratch
     {
-        let stdin = stdin.text(values, number);
-        if stdin != NOTHING {
-            files.inputs.push(Input::from_anywhere(&stdin)?);
+        let stdin = stdin.expand_text(values, number);
+        if stdin != DEV_NULL {
+            files.inputs.push(DeclaredInput::from_any_path(&stdin)?);
         }
     }
-    files.chunk = chunk(&job.stdin, values, number);
+    files.chunk = stdin_chunk(&job.stdin, values, number);
     if files.chunk.is_none() && job.stdin.is_chunk() {
         return Err(TaskError::UnknownChunk);
     }
     for output in &job.outputs {
-        for path in output.paths(values, number) {
-            files.outputs.push(Output::new(&path, output.has_glob())?);
+        for path in output.expand_paths(values, number) {
+            files.outputs.push(DeclaredOutput::new(&path, output.has_glob())?);
         }
     }
     if files.is_synced && files.outputs.is_empty() {
-        files.outputs.push(Output::everything());
+        files.outputs.push(DeclaredOutput::all_files());
     }
     Ok(files)
 }
 
 /// Returns the part of a split file that is a task's stdin. The path of a saved pipe is relative to the batch directory.
-fn chunk(stdin: &Stdin, values: &[Vec<u8>], number: u64) -> Option<TaskChunk> {
+fn stdin_chunk(stdin: &StdinSpec, values: &[Vec<u8>], number: u64) -> Option<TaskChunk> {
     let (path, position) = match stdin {
-        Stdin::Nothing | Stdin::File(_) | Stdin::Kept => return None,
-        Stdin::PipeChunk => (intake::STDIN.into(), Position::InPipe(Chunk::from_values(values)?)),
-        Stdin::FileChunk { path, version } => (path.clone(), Position::InFile(Chunk::from_values(values)?, *version)),
-        Stdin::Part { file, count, rules } => {
+        StdinSpec::Null | StdinSpec::File(_) | StdinSpec::Saved => return None,
+        StdinSpec::PipeChunk => {
+            (saved_pipe::STDIN_FILE.into(), ChunkPosition::InPipe(InputChunk::from_values(values)?))
+        }
+        StdinSpec::FileChunk { path, version } => {
+            (path.clone(), ChunkPosition::InFile(InputChunk::from_values(values)?, *version))
+        }
+        StdinSpec::FilePart { file, count, rules } => {
             let index = std::str::from_utf8(values.last()?).ok()?.parse::<usize>().ok()?.checked_sub(1)?;
-            let path = OsString::from_vec(file.text(values, number)).into();
-            (path, Position::Part { index, count: *count, rules: rules.clone() })
+            let path = OsString::from_vec(file.expand_text(values, number)).into();
+            (path, ChunkPosition::Part { index, count: *count, rules: rules.clone() })
         }
     };
     Some(TaskChunk { path, position })

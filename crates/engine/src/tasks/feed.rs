@@ -1,44 +1,44 @@
-//! The thread that reads values from their sources when there is room for more tasks, and sends these tasks to the
-//! driver.
+//! The thread that reads a job's values whenever there is capacity for more tasks, and notifies the driver of the new
+//! tasks.
 
 use std::sync::Arc;
 
 use titan_agent::faults;
 use titan_config::Diagnostic;
-use titan_config::text::cut;
+use titan_config::text::truncate_chars;
 use titan_config::values::ValuesError;
-use titan_config::values::combine::Rows;
-use titan_manager::journal::past::ValuesMark;
-use titan_manager::journal::{Entry, Past};
+use titan_config::values::combine::ValueRows;
+use titan_manager::journal::recovered::ValuesFingerprint;
+use titan_manager::journal::{JournalEntry, RecoveredState};
 use titan_proto::id::{JobId, TaskId};
 use titan_store::dir::BatchDir;
-use titan_store::journal::Journal;
+use titan_store::journal::BatchJournal;
 use tokio::sync::mpsc;
 
 use super::command::CommandTasks;
-use super::table::Table;
+use super::table::ValueTable;
 
-/// Most tasks of a job: a task is numbered in 32 bits.
+/// Maximum number of tasks in a job, because task indexes have 32 bits.
 pub(crate) const MAX_TASKS: u32 = u32::MAX - 1;
-/// Most bytes of all values of one task: four times the longest single argument that Linux accepts.
+/// Maximum total size of one task's values: four times the longest single argument that Linux accepts.
 const MAX_TASK_BYTES: usize = 512 << 10;
-/// Most characters of a value that an error shows.
-const MAX_SHOWN_CHARS: usize = 80;
+/// Maximum number of characters of a value to show in an error message.
+const MAX_DISPLAYED_CHARS: usize = 80;
 
-/// News from where tasks are made, while the batch runs.
+/// An event from a producer of tasks to the driver.
 #[derive(Debug)]
-pub(crate) enum Fed {
-    /// A job has more tasks.
-    More { job: JobId, tasks: u32 },
-    /// Nobody wants a task any more.
-    Unwanted { task: TaskId },
-    /// A job has all its tasks.
+pub(crate) enum FeedEvent {
+    /// Tasks were added to a job.
+    TasksAdded { job: JobId, count: u32 },
+    /// The program that submitted a task no longer needs it.
+    TaskCancelled { task: TaskId },
+    /// No more tasks will be added to a job.
     Closed { job: JobId },
-    /// No more tasks can be made.
+    /// An error prevents the creation of more tasks.
     Failed { job: JobId, error: FeedError },
 }
 
-/// Why no more tasks can be made of a job's values.
+/// Why no more tasks can be created from a job's values.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FeedError {
     #[error(transparent)]
@@ -47,71 +47,73 @@ pub(crate) enum FeedError {
     TooManyTasks,
     #[error("the values of task {number} are too long for a command line")]
     TooLong { number: u32 },
-    #[error("the input has changed: the number of values is now {count}, but Titan had already read {read}")]
-    Truncated { count: usize, read: usize },
-    #[error("the input has changed: value {number} is now '{}'", cut(&String::from_utf8_lossy(value), MAX_SHOWN_CHARS))]
+    #[error("the input has changed: the number of values is now {count}, but Titan had already read {previous_count}")]
+    Truncated { count: usize, previous_count: usize },
+    #[error("the input has changed: value {number} is now '{}'", truncate_chars(&String::from_utf8_lossy(value), MAX_DISPLAYED_CHARS))]
     Changed { number: usize, value: Vec<u8> },
 }
 
 impl Diagnostic for FeedError {}
 
-/// Values that are still to be taken.
-pub(crate) enum Remaining {
-    /// A list, which begins with the values that an earlier titan process has taken.
-    Whole(Rows),
-    /// Values that a program gives, which come after those.
-    Rest(Rows),
-    /// There are no more.
+/// The source of a job's remaining values.
+pub(crate) enum ValueFeedSource {
+    /// The complete list, which starts with the values that are already in the journal.
+    FromStart(ValueRows),
+    /// Only the values that follow those in the journal.
+    Continued(ValueRows),
+    /// No values remain.
     Closed,
 }
 
-/// Restores the tasks of a job from the log, and returns their number.
+/// Restores the tasks of a job from the journal, and returns their number.
 ///
-/// This is synchronous because the manager must know these tasks before any agent connects: it stops attempts of unknown tasks.
-pub(crate) fn restore(job: JobId, tasks: &CommandTasks, past: &mut Past) -> u32 {
-    let restored = past.taken(job);
-    for task in (0..restored).map(|index| TaskId { job, index }) {
-        table_of(tasks).add(if past.is_told(task) { None } else { past.values(task) });
+/// This is synchronous because the manager stops the attempts of unknown tasks, so it must know these tasks before any
+/// agent connects.
+pub(crate) fn restore_tasks(job: JobId, tasks: &CommandTasks, recovered: &mut RecoveredState) -> u32 {
+    let task_count = recovered.value_count(job);
+    for task in (0..task_count).map(|index| TaskId { job, index }) {
+        value_table(tasks).add(if recovered.is_reported(task) { None } else { recovered.take_values(task) });
     }
-    restored
+    task_count
 }
 
-/// Starts the thread that reads the remaining values of a job. `marks` stand for the values that the log has.
-pub(crate) fn start(
+/// Spawns the thread that reads the remaining values of a job. `fingerprints` identify the values that are already in
+/// the journal.
+pub(crate) fn spawn(
     job: JobId,
     tasks: Arc<CommandTasks>,
-    source: Remaining,
-    marks: Vec<ValuesMark>,
+    source: ValueFeedSource,
+    fingerprints: Vec<ValuesFingerprint>,
     directory: &BatchDir,
-    fed: mpsc::Sender<Fed>,
+    events: mpsc::Sender<FeedEvent>,
 ) -> std::io::Result<()> {
     let journal = directory.journal().clone();
-    let feed = async move {
-        faults::checkpoint();
-        let last = match feed(job, table_of(&tasks), source, &marks, &journal, &fed).await {
-            Ok(true) => Fed::Closed { job },
+    let future = async move {
+        faults::inject_in_thread();
+        let final_event = match feed_values(job, value_table(&tasks), source, &fingerprints, &journal, &events).await {
+            Ok(true) => FeedEvent::Closed { job },
             Ok(false) => return,
-            Err(error) => Fed::Failed { job, error },
+            Err(error) => FeedEvent::Failed { job, error },
         };
-        // Sending fails only when the batch is over.
-        let _ = fed.send(last).await;
+        // Sending fails only if the batch has already finished.
+        let _ = events.send(final_event).await;
     };
-    directory.system().spawn_thread("values", Box::pin(feed))
+    directory.system().spawn_thread("values", Box::pin(future))
 }
 
-impl Remaining {
-    /// Returns the values that come after those in the log, for which `marks` stand.
-    pub(crate) fn after(self, marks: &[ValuesMark]) -> Result<Rows, FeedError> {
+impl ValueFeedSource {
+    /// Returns the values that follow those in the journal, which `fingerprints` identify.
+    pub(crate) fn skip_journaled(self, fingerprints: &[ValuesFingerprint]) -> Result<ValueRows, FeedError> {
         match self {
             Self::Closed => Ok(Box::new(std::iter::empty())),
-            Self::Rest(values) => Ok(values),
-            Self::Whole(mut values) => skip_taken(&mut values, marks).map(|()| values),
+            Self::Continued(values) => Ok(values),
+            Self::FromStart(mut values) => skip_verified(&mut values, fingerprints).map(|()| values),
         }
     }
 }
 
-/// Checks that a task can be made of these values.
-pub(crate) fn check(index: u32, values: &[Vec<u8>]) -> Result<(), FeedError> {
+/// Checks that a task with this index and these values is within the limits.
+pub(crate) fn check_task(index: u32, values: &[Vec<u8>]) -> Result<(), FeedError> {
     if index >= MAX_TASKS {
         return Err(FeedError::TooManyTasks);
     }
@@ -121,44 +123,45 @@ pub(crate) fn check(index: u32, values: &[Vec<u8>]) -> Result<(), FeedError> {
     Ok(())
 }
 
-fn table_of(tasks: &CommandTasks) -> &Table {
-    tasks.table().expect("only such jobs grow")
+fn value_table(tasks: &CommandTasks) -> &ValueTable {
+    tasks.table().expect("a job with a value feed has a value table")
 }
 
-/// Passes on all values. Returns false if the batch was over before.
-async fn feed(
+/// Creates a task for each remaining row of values. Returns false if the batch finishes first.
+async fn feed_values(
     job: JobId,
-    table: &Table,
-    source: Remaining,
-    marks: &[ValuesMark],
-    journal: &Journal,
-    fed: &mpsc::Sender<Fed>,
+    table: &ValueTable,
+    source: ValueFeedSource,
+    fingerprints: &[ValuesFingerprint],
+    journal: &BatchJournal,
+    events: &mpsc::Sender<FeedEvent>,
 ) -> Result<bool, FeedError> {
-    for values in source.after(marks)? {
-        faults::checkpoint();
+    for values in source.skip_journaled(fingerprints)? {
+        faults::inject_in_thread();
         let values = values?;
-        let task = TaskId { job, index: table.added() };
-        check(task.index, &values)?;
-        journal.write([Entry::Taken { task, values: values.clone() }], None);
+        let task = TaskId { job, index: table.added_count() };
+        check_task(task.index, &values)?;
+        journal.write([JournalEntry::ValuesRead { task, values: values.clone() }], None);
         tokio::select! {
             biased;
-            () = table.room() => table.add_waiting(values),
-            () = fed.closed() => return Ok(false),
+            () = table.wait_for_capacity() => table.add_waiting(values),
+            () = events.closed() => return Ok(false),
         }
-        if fed.send(Fed::More { job, tasks: 1 }).await.is_err() {
+        if events.send(FeedEvent::TasksAdded { job, count: 1 }).await.is_err() {
             return Ok(false);
         }
     }
     Ok(true)
 }
 
-/// Skips the values that an earlier titan process has taken. If the sources have other values in their place, this is an error: nobody can
-/// say then which values weren't taken.
-fn skip_taken(values: &mut Rows, marks: &[ValuesMark]) -> Result<(), FeedError> {
-    for (index, mark) in marks.iter().enumerate() {
-        let now = values.next().ok_or(FeedError::Truncated { count: index, read: marks.len() })??;
-        if ValuesMark::of(&now) != *mark {
-            return Err(FeedError::Changed { number: index + 1, value: now.join(&b' ') });
+/// Skips the values that an earlier titan process has read.
+///
+/// Fails if they do not match their fingerprints, because it is then impossible to determine which values remain.
+fn skip_verified(values: &mut ValueRows, fingerprints: &[ValuesFingerprint]) -> Result<(), FeedError> {
+    for (index, fingerprint) in fingerprints.iter().enumerate() {
+        let row = values.next().ok_or(FeedError::Truncated { count: index, previous_count: fingerprints.len() })??;
+        if ValuesFingerprint::new(&row) != *fingerprint {
+            return Err(FeedError::Changed { number: index + 1, value: row.join(&b' ') });
         }
     }
     Ok(())
@@ -168,20 +171,24 @@ fn skip_taken(values: &mut Rows, marks: &[ValuesMark]) -> Result<(), FeedError> 
 mod tests {
     use super::*;
 
-    fn skip(taken: &[&str], now: &'static [&str]) -> Result<Vec<String>, String> {
-        let marks: Vec<ValuesMark> = taken.iter().map(|value| ValuesMark::of(&[value.as_bytes().to_vec()])).collect();
-        let mut now: Rows = Box::new(now.iter().map(|value| Ok(vec![value.as_bytes().to_vec()])));
-        skip_taken(&mut now, &marks).map_err(|error| error.to_string())?;
-        Ok(now.map(|values| String::from_utf8(values.unwrap().concat()).unwrap()).collect())
+    fn remaining_values(journaled: &[&str], current: &'static [&str]) -> Result<Vec<String>, String> {
+        let fingerprints: Vec<ValuesFingerprint> =
+            journaled.iter().map(|value| ValuesFingerprint::new(&[value.as_bytes().to_vec()])).collect();
+        let mut current: ValueRows = Box::new(current.iter().map(|value| Ok(vec![value.as_bytes().to_vec()])));
+        skip_verified(&mut current, &fingerprints).map_err(|error| error.to_string())?;
+        Ok(current.map(|values| String::from_utf8(values.unwrap().concat()).unwrap()).collect())
     }
 
     #[test]
-    fn a_list_goes_on_after_what_was_taken_of_it_unless_that_has_changed() {
-        assert_eq!(skip(&["a", "b"], &["a", "b", "c"]).unwrap(), ["c"]);
-        assert_eq!(skip(&["a", "b"], &["a", "b"]).unwrap(), [""; 0]);
-        assert_eq!(skip(&["a", "b"], &["a", "x", "b"]).unwrap_err(), "the input has changed: value 2 is now 'x'");
+    fn resume_skips_journaled_values_unless_input_changed() {
+        assert_eq!(remaining_values(&["a", "b"], &["a", "b", "c"]).unwrap(), ["c"]);
+        assert_eq!(remaining_values(&["a", "b"], &["a", "b"]).unwrap(), [""; 0]);
         assert_eq!(
-            skip(&["a", "b"], &["a"]).unwrap_err(),
+            remaining_values(&["a", "b"], &["a", "x", "b"]).unwrap_err(),
+            "the input has changed: value 2 is now 'x'"
+        );
+        assert_eq!(
+            remaining_values(&["a", "b"], &["a"]).unwrap_err(),
             "the input has changed: the number of values is now 1, but Titan had already read 2"
         );
     }

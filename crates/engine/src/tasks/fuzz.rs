@@ -1,17 +1,17 @@
-//! Fuzz target: batch files that are almost right.
+//! Fuzzes the parsing and expansion of nearly valid batch files.
 
 use titan_fuzz::{check, draw, mutate, with_memory_limit};
-use titan_spec::batch_file::{Surroundings, parse};
+use titan_spec::batch_file::{BatchFileContext, parse};
 
-const FILM: &str = include_str!("../../../spec/src/batch_file/example.toml");
+const EXAMPLE_BATCH_FILE: &str = include_str!("../../../spec/src/batch_file/example.toml");
 
-/// Memory for comparing the outputs of arrays with each other, in bytes.
-const BOUND_BYTES: usize = 256 << 20;
-/// Most bytes of memory for each byte of a file: each can be a value, and have a problem.
-const GROWTH: usize = 2_048;
+/// Memory allowance for checking the outputs of arrays for collisions.
+const BASE_MEMORY_BYTES: usize = 256 << 20;
+/// Memory allowance for each byte of the file, because each byte can produce a value and an error.
+const MEMORY_PER_INPUT_BYTE: usize = 2_048;
 
-/// Pieces of batch files. None of them can name a file outside the test's folder.
-const PIECES: [&str; 41] = [
+/// Fragments of batch files. None of them can refer to a file outside the test's directory.
+const FRAGMENTS: [&str; 41] = [
     "\n[[job]]\n",
     "[defaults]\n",
     "[job]",
@@ -57,27 +57,29 @@ const PIECES: [&str; 41] = [
 
 #[test]
 fn batch_files() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("b.toml");
-    std::fs::create_dir(folder.path().join("sound")).unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
+    let path = temp_dir.path().join("b.toml");
+    std::fs::create_dir(temp_dir.path().join("sound")).unwrap();
     for name in ["sound/a.wav", "stamp.sh", "langs.txt"] {
-        std::fs::write(folder.path().join(name), "en\n").unwrap();
+        std::fs::write(temp_dir.path().join(name), "en\n").unwrap();
     }
-    assert!(parse(&path, "b.toml", FILM, &Surroundings::default()).is_ok());
+    assert!(parse(&path, "b.toml", EXAMPLE_BATCH_FILE, &BatchFileContext::default()).is_ok());
     check!(|| {
-        let mut text = if draw::one_in(2) { FILM.to_owned() } else { draw::text(&PIECES, 30) };
-        mutate::text(&mut text, &PIECES);
+        let mut text = if draw::one_in(2) { EXAMPLE_BATCH_FILE.to_owned() } else { draw::text(&FRAGMENTS, 30) };
+        mutate::text(&mut text, &FRAGMENTS);
         if draw::one_in(200) {
             text.push_str(&draw::pick(&["[", "{a=", "a."]).repeat(draw::below(100_000)));
         }
-        with_memory_limit(BOUND_BYTES + GROWTH * text.len(), || {
-            match parse(&path, "b.toml", &text, &Surroundings::default()) {
+        with_memory_limit(BASE_MEMORY_BYTES + MEMORY_PER_INPUT_BYTE * text.len(), || {
+            match parse(&path, "b.toml", &text, &BatchFileContext::default()) {
                 Ok(file) => {
                     for entry in &file.entries {
                         let count = u32::try_from(entry.array().count()).unwrap_or(u32::MAX);
-                        let places = [0, count / 2, count.saturating_sub(1)].into_iter().filter(|index| *index < count);
-                        for (values, number) in places.map(|index| entry.task(index)) {
-                            let _ = crate::tasks::command::files(&entry.job, &values, number, true);
+                        let indexes =
+                            [0, count / 2, count.saturating_sub(1)].into_iter().filter(|index| *index < count);
+                        let runs_in_scratch = true;
+                        for (values, number) in indexes.map(|index| entry.task_values(index)) {
+                            let _ = crate::tasks::command::task_files(&entry.job, &values, number, runs_in_scratch);
                             crate::tasks::command::command_line(&entry.job, &values, number);
                         }
                     }

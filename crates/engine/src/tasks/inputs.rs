@@ -1,113 +1,135 @@
-//! The input files that hosts need to run a detached batch.
+//! Lists the input files that hosts need to run a detached batch.
 
 use std::path::{Path, PathBuf};
 
 use titan_collections::SortedSet;
-use titan_manager::journal::{Past, PlacedContent};
-use titan_project::files::implied::ImpliedDirectories;
-use titan_project::files::{Committed, Location, listing};
+use titan_manager::journal::{CommittedContent, RecoveredState};
+use titan_project::files::implied_dirs::ImpliedDirectories;
+use titan_project::files::{CommittedVersions, VersionLocation, listing};
 use titan_proto::id::{JobId, TaskId};
-use titan_spec::batch::{Batch, InputSpec, Job, Stdin, Values};
+use titan_spec::batch::{Batch, InputSpec, Job, JobValues, StdinSpec};
 use titan_spec::order::TaskOrder;
-use titan_spec::paths::path_of;
+use titan_spec::paths::path_from_bytes;
 
 use super::{TaskError, command};
 
 /// The input files of a set of tasks.
 #[derive(Debug, Default)]
-pub struct Inputs {
+pub struct RequiredInputs {
     pub files: SortedSet<PathBuf>,
-    /// The existing directories above outputs. Tasks get their modes, but not their contents.
+    /// The existing parent directories of outputs. Tasks receive their permissions, but not their contents.
     pub output_directories: SortedSet<PathBuf>,
     /// Inputs that do not exist. Another job may still create them.
     pub missing: SortedSet<PathBuf>,
 }
 
-/// Returns the files that the unfinished tasks of a batch need, besides its snapshot. All of their values must be in the log.
-pub fn of_unfinished(batch: &Batch, past: &mut Past) -> Inputs {
-    let mut needed = Needed::new(&batch.root);
-    needed.add_versions(batch, past);
+/// Returns the files that the unfinished tasks of a batch need, in addition to its snapshot. All of their values must
+/// be in the journal.
+pub fn for_unfinished_tasks(batch: &Batch, recovered: &mut RecoveredState) -> RequiredInputs {
+    let mut collector = InputCollector::new(&batch.root);
+    collector.add_upstream_outputs(batch, recovered);
     for (job, id) in batch.jobs.iter().zip((0..).map(JobId)) {
-        for task in (0..past.taken(id)).map(|index| TaskId { job: id, index }) {
-            if let Some(values) = past.values(task).filter(|_| !past.is_told(task)) {
-                needed.add(job, &values, task.index);
+        for task in (0..recovered.value_count(id)).map(|index| TaskId { job: id, index }) {
+            if let Some(values) = recovered.take_values(task).filter(|_| !recovered.is_reported(task)) {
+                collector.add_task(job, &values, task.index);
             }
         }
-        past.controls.added_values().zip(past.taken(id)..).for_each(|(values, index)| needed.add(job, values, index));
-        needed.add_array(job);
+        recovered
+            .controls
+            .added_values()
+            .zip(recovered.value_count(id)..)
+            .for_each(|(values, index)| collector.add_task(job, values, index));
+        collector.add_array(job);
     }
-    needed.inputs
+    collector.inputs
 }
 
-/// Returns the files that the tasks of added values need. `first` is the index of the first task. Fails if a value
-/// makes an invalid path.
-pub fn of_added(batch: &Batch, job: &Job, added: &[Vec<Vec<u8>>], first: u32) -> Result<Inputs, TaskError> {
-    let mut needed = Needed::new(&batch.root);
-    for (values, index) in added.iter().zip(first..) {
-        command::files(job, values, u64::from(index) + 1, job.has_files())?;
-        needed.add(job, values, index);
+/// Returns the files that the tasks for newly added values need. `first_index` is the index of the first new task.
+///
+/// Fails if a value expands to an invalid path.
+pub fn for_added_values(
+    batch: &Batch,
+    job: &Job,
+    rows: &[Vec<Vec<u8>>],
+    first_index: u32,
+) -> Result<RequiredInputs, TaskError> {
+    let mut collector = InputCollector::new(&batch.root);
+    for (values, index) in rows.iter().zip(first_index..) {
+        command::task_files(job, values, u64::from(index) + 1, job.has_files())?;
+        collector.add_task(job, values, index);
     }
-    Ok(needed.inputs)
+    Ok(collector.inputs)
 }
 
-/// Returns the files that the services of a batch are given.
-pub fn of_services(batch: &Batch) -> Inputs {
-    let mut needed = Needed::new(&batch.root);
-    batch.jobs.iter().filter(|job| job.service.is_some()).for_each(|job| needed.add_array(job));
-    needed.inputs
+/// Returns the input files of a batch's services.
+pub fn for_services(batch: &Batch) -> RequiredInputs {
+    let mut collector = InputCollector::new(&batch.root);
+    batch.jobs.iter().filter(|job| job.service.is_some()).for_each(|job| collector.add_array(job));
+    collector.inputs
 }
 
-/// The files that tasks are given.
-struct Needed<'a> {
+/// Accumulates the input files of tasks.
+struct InputCollector<'a> {
     root: &'a Path,
-    inputs: Inputs,
+    inputs: RequiredInputs,
 }
 
-impl<'a> Needed<'a> {
+impl<'a> InputCollector<'a> {
     fn new(root: &'a Path) -> Self {
-        Self { root, inputs: Inputs::default() }
+        Self { root, inputs: RequiredInputs::default() }
     }
 
-    /// Adds the outputs that later tasks may get without naming their paths.
-    fn add_versions(&mut self, batch: &Batch, past: &Past) {
-        let of_job = |input: &InputSpec| if let InputSpec::OfJob(job) = input { Some(*job) } else { None };
-        let named: SortedSet<JobId> = batch.jobs.iter().flat_map(|job| &job.inputs).filter_map(of_job).collect();
-        let are_inherited = batch.has_inheriting_jobs();
-        let committed = Committed::restore(TaskOrder::default(), past);
-        for job in batch.jobs_feeding_others() {
+    /// Adds the committed outputs that later tasks may receive without declaring their paths.
+    fn add_upstream_outputs(&mut self, batch: &Batch, recovered: &RecoveredState) {
+        let referenced_job = |input: &InputSpec| if let InputSpec::JobOutputs(job) = input { Some(*job) } else { None };
+        let referenced_jobs: SortedSet<JobId> =
+            batch.jobs.iter().flat_map(|job| &job.inputs).filter_map(referenced_job).collect();
+        let inherits_outputs = batch.has_downstream_shared_inputs();
+        let committed = CommittedVersions::restore(TaskOrder::default(), recovered);
+        for job in batch.jobs_with_consumed_outputs() {
             let versions = committed.lock();
-            let needed = versions.of_job(job).filter(|(_, version)| match (version.content, &version.location) {
-                (PlacedContent::Folder | PlacedContent::UnchangedDirectory | PlacedContent::Deleted, _)
-                | (_, Location::Unplaced | Location::Cached) => false,
-                (PlacedContent::Symlink(_) | PlacedContent::UnchangedSymlink(_), _) => named.contains(&job),
-                (_, location) => are_inherited || named.contains(&job) || *location != Location::AtPath,
-            });
-            let paths = needed.map(|(path, version)| self.root.join(path_of(version.written_at(path))));
+            let required_versions =
+                versions.for_job(job).filter(|(_, version)| match (version.content, &version.location) {
+                    (
+                        CommittedContent::Directory | CommittedContent::UnchangedDirectory | CommittedContent::Deleted,
+                        _,
+                    )
+                    | (_, VersionLocation::Blocked | VersionLocation::Cached) => false,
+                    (CommittedContent::Symlink(_) | CommittedContent::UnchangedSymlink(_), _) => {
+                        referenced_jobs.contains(&job)
+                    }
+                    (_, location) => {
+                        inherits_outputs || referenced_jobs.contains(&job) || *location != VersionLocation::AtPath
+                    }
+                });
+            let paths =
+                required_versions.map(|(path, version)| self.root.join(path_from_bytes(version.committed_path(path))));
             self.inputs.files.extend(paths.filter(|path| path.exists()));
         }
     }
 
-    /// Adds the files that the tasks of an array are given.
+    /// Adds the input files of all tasks of a job, if the job is an array.
     fn add_array(&mut self, job: &Job) {
-        if let Values::Array(array) = &job.values {
-            (0..array.count() as u32).for_each(|index| self.add(job, &array.values(index), array.position(index)));
+        if let JobValues::Array(array) = &job.values {
+            (0..array.count() as u32).for_each(|index| self.add_task(job, &array.values(index), array.position(index)));
         }
     }
 
-    /// Adds the files that a task is given.
-    fn add(&mut self, job: &Job, values: &[Vec<u8>], index: u32) {
+    /// Adds the input files of one task.
+    fn add_task(&mut self, job: &Job, values: &[Vec<u8>], index: u32) {
         if !job.is_command() {
             return;
         }
-        let of_task = command::files(job, values, u64::from(index) + 1, job.has_files()).unwrap_or_default();
-        for path in ImpliedDirectories::above_outputs(&of_task.outputs).local_paths(self.root) {
+        let task_files = command::task_files(job, values, u64::from(index) + 1, job.has_files()).unwrap_or_default();
+        for path in ImpliedDirectories::for_outputs(&task_files.outputs).local_paths(self.root) {
             if !self.inputs.output_directories.contains(&path) && path.is_dir() {
                 self.inputs.output_directories.insert(path);
             }
         }
-        let chunk = of_task.chunk.filter(|_| job.stdin != Stdin::PipeChunk).map(|chunk| self.root.join(chunk.path));
-        let named = |input| listing::named_paths(self.root, std::slice::from_ref(input)).unwrap_or_default();
-        for path in chunk.into_iter().chain(of_task.inputs.iter().flat_map(named)) {
+        let chunk =
+            task_files.chunk.filter(|_| job.stdin != StdinSpec::PipeChunk).map(|chunk| self.root.join(chunk.path));
+        let expand_input = |input| listing::resolve_inputs(self.root, std::slice::from_ref(input)).unwrap_or_default();
+        for path in chunk.into_iter().chain(task_files.inputs.iter().flat_map(expand_input)) {
             let set = if path.exists() { &mut self.inputs.files } else { &mut self.inputs.missing };
             set.insert(path);
         }

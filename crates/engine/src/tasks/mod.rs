@@ -1,21 +1,22 @@
 //! Creates the tasks of a batch's jobs on demand, with their arguments, values and files.
 //!
-//! # Layout
-//! - this file: the interface of a job for the driver and the sinks.
+//! The driver and the sinks access the tasks of a job through [`JobTasks`].
+//!
 //! - [`command`]: the tasks of a command.
-//! - [`kernels`]: the tasks of an array of kernel runs.
-//! - [`parts`]: tasks that a program submits one by one.
-//! - [`spec`]: a job as the manager and the agents see it. [`rerun`]: whether its attempts may overlap.
-//! - [`inputs`]: the input files to upload when a batch is detached.
-//! - `feed`: reads values as tasks are needed.
-//! - `table`: the values of unfinished tasks.
+//! - [`kernel_array`]: the tasks of an array of kernel runs.
+//! - [`parts`]: kernel tasks that a program submits one at a time.
+//! - [`spec`]: builds the specification of a job for the manager and the agents.
+//! - [`rerun`]: decides whether the attempts of a task may overlap.
+//! - [`inputs`]: lists the input files to upload when a batch is detached.
+//! - [`feed`]: reads values as more tasks are needed.
+//! - `table`: stores the values of unreported tasks.
 
 pub mod command;
 pub mod feed;
 #[cfg(test)]
 mod fuzz;
 pub mod inputs;
-pub mod kernels;
+pub mod kernel_array;
 pub mod parts;
 mod rerun;
 pub mod spec;
@@ -26,13 +27,13 @@ use std::sync::Arc;
 
 use serde::Serialize;
 use sha2::{Digest, Sha256};
-use titan_config::values::split::Chunk;
+use titan_config::values::split::InputChunk;
 use titan_config::{Diagnostic, Error};
 use titan_project::files::{InputError, TaskFiles};
 use titan_proto::codec;
 use titan_proto::files::BlobId;
 use titan_proto::id::JobId;
-use titan_proto::message::Part;
+use titan_proto::message::TaskPayload;
 use titan_spec::batch::job::CheckpointError;
 use titan_spec::paths::PathError;
 use tokio::sync::oneshot::error::RecvError;
@@ -60,11 +61,11 @@ pub enum TaskError {
 
 impl Diagnostic for TaskError {}
 
-/// Work of the tasks of one job.
+/// Provides the data for each task of one job, by task index.
 pub trait JobTasks: Send + Sync {
-    /// Returns the part of the job's work that the task does. For a command, this is everything but its files.
-    fn part(&self, _index: u32) -> Part {
-        Part::OfJob
+    /// Returns the task-specific payload to send to a worker. For a command, this includes everything but its files.
+    fn payload(&self, _index: u32) -> TaskPayload {
+        TaskPayload::JobKernel
     }
 
     /// Returns the files of the task. An error fails the task.
@@ -72,13 +73,14 @@ pub trait JobTasks: Send + Sync {
         Ok(TaskFiles::default())
     }
 
-    /// Returns a hash that identifies the task, apart from the contents that it is given. None: the identity isn't recorded.
+    /// Returns a hash that identifies the task, excluding the contents of its inputs. Returns `None` if the task's
+    /// result cannot be reused.
     fn identity(&self, _index: u32) -> Option<BlobId> {
         None
     }
 
-    /// Returns the jobs that the tasks wait for without being given their files.
-    fn follows(&self) -> &[JobId] {
+    /// Returns the jobs that the tasks wait for without receiving their output files.
+    fn order_only_dependencies(&self) -> &[JobId] {
         &[]
     }
 
@@ -87,13 +89,12 @@ pub trait JobTasks: Send + Sync {
         false
     }
 
-    /// Returns the values of a task that is under way.
+    /// Returns the values of a task that has not been released.
     fn values(&self, _index: u32) -> Vec<Vec<u8>> {
         Vec::new()
     }
 
-    /// Returns the command of a task that is under way, so that it can be pasted into sh. None: it isn't known any more, or it is no
-    /// command.
+    /// Returns the command of a task, quoted for `sh`. Returns `None` if the task has no command, or has been released.
     fn command(&self, _index: u32) -> Option<Vec<u8>> {
         None
     }
@@ -109,36 +110,36 @@ pub trait JobTasks: Send + Sync {
     /// Adds tasks with these values after the existing ones.
     fn append(&self, _values: &[Vec<Vec<u8>>]) {}
 
-    /// Notes that a task has finished. Returns its chunk, if its values are one.
-    fn finish_chunk(&self, _index: u32) -> Option<Chunk> {
+    /// Records that a task has finished. Returns its chunk, if the task processes a chunk of split input.
+    fn finish_chunk(&self, _index: u32) -> Option<InputChunk> {
         None
     }
 
-    /// Undoes [`JobTasks::conclude`], because the task is retried.
+    /// Undoes [`JobTasks::release`] for a task that is retried.
     fn reopen(&self, _index: u32, _values: Vec<Vec<u8>>) {}
 
-    /// Returns the values and the command of a task whose end is being reported. Called once for each task.
-    fn conclude(&self, index: u32) -> Asked {
-        Asked { values: self.values(index), command: self.command(index).unwrap_or_default() }
+    /// Removes and returns the values and the command of a task that is being reported. Called once for each task.
+    fn release(&self, index: u32) -> TaskInvocation {
+        TaskInvocation { values: self.values(index), command: self.command(index).unwrap_or_default() }
     }
 }
 
-/// Values and command of a task.
+/// The values and the command of a task.
 #[derive(Debug, Clone, Default)]
-pub struct Asked {
-    /// Values that the task was made of.
+pub struct TaskInvocation {
+    /// The values that were substituted into the command.
     pub values: Vec<Vec<u8>>,
-    /// Command of the task, which can be pasted into sh.
+    /// The command, quoted for `sh`.
     pub command: Vec<u8>,
 }
 
-/// The tasks of a kernel that are told apart by their numbers alone.
-pub struct Numbered;
+/// The tasks of a single kernel run, which differ only in their index.
+pub struct IndexOnlyTasks;
 
-impl JobTasks for Numbered {}
+impl JobTasks for IndexOnlyTasks {}
 
-/// Returns a hash that stands for all parts of a task.
-fn identity_of(parts: &impl Serialize) -> BlobId {
-    // Encoding fails only if the parts are too long to be sent to an agent, and then the task never runs.
-    BlobId(Sha256::digest(codec::encode_long(parts).unwrap_or_default()).into())
+/// Hashes the components of an identity.
+fn hash_identity(components: &impl Serialize) -> BlobId {
+    // Encoding fails only if the components are too large to send to an agent, in which case the task never runs.
+    BlobId(Sha256::digest(codec::encode_large(components).unwrap_or_default()).into())
 }

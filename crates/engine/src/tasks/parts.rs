@@ -1,5 +1,5 @@
-//! Parts of kernel runs that a program submits while the batch runs. They are not logged, since the submitter exits
-//! with titan.
+//! Parts of kernel runs that a program submits while the batch runs. They are not journaled, because the program exits
+//! together with titan.
 
 use std::sync::{Arc, Mutex};
 
@@ -7,97 +7,100 @@ use titan_collections::SortedMap;
 use titan_manager::JobSpec;
 use titan_platform::sync::lock;
 use titan_proto::id::{JobId, TaskId};
-use titan_proto::message::{Part, Work};
+use titan_proto::message::{JobPayload, TaskPayload};
 use tokio::sync::mpsc;
 
-use super::feed::Fed;
-use super::spec::{KERNEL_RETRIES, ReadyJob, ReadyTasks};
-use super::{Asked, JobTasks};
+use super::feed::FeedEvent;
+use super::spec::{KERNEL_RETRIES, PreparedJob, PreparedTasks};
+use super::{JobTasks, TaskInvocation};
 
-/// The only job of such a batch.
+/// A batch of submitted parts has only this job.
 const JOB: JobId = JobId(0);
-/// Most messages about new tasks that wait for the driver.
-const MAX_FED: usize = 256;
+/// Maximum number of feed events that are queued for the driver.
+const FEED_CHANNEL_CAPACITY: usize = 256;
 
-/// Parameters of a kernel's run. Its parts share them.
-pub type Params = Arc<[u8]>;
+/// The parameters of a kernel run, shared by all of its parts.
+pub type KernelParams = Arc<[u8]>;
 
-/// The parts that are asked for and haven't ended.
+/// The parts that have been submitted and have not finished.
 #[derive(Debug)]
-pub struct Parts {
+pub struct SubmittedParts {
     kernel: String,
-    asked: Mutex<Table>,
+    table: Mutex<PartTable>,
 }
 
 #[derive(Debug, Default)]
-struct Table {
-    /// Parameters and number of each part, by its task.
-    open: SortedMap<u32, (Params, u32)>,
-    /// Number of parts that were ever asked for.
-    added: u32,
+struct PartTable {
+    /// The parameters and part index of each unfinished task, by task index.
+    pending: SortedMap<u32, (KernelParams, u32)>,
+    /// Number of parts that were ever submitted.
+    submitted_count: u32,
 }
 
-/// Asks for parts.
+/// The program's side of the channel, which submits parts.
 #[derive(Debug)]
-pub struct Asker {
-    parts: Arc<Parts>,
-    feed: mpsc::Sender<Fed>,
-    /// Held while a part is added, so that the driver hears of tasks in their order.
-    order: Mutex<()>,
+pub struct PartSender {
+    parts: Arc<SubmittedParts>,
+    event_sender: mpsc::Sender<FeedEvent>,
+    /// Held while a part is submitted, so that the driver receives tasks in index order.
+    submit_lock: Mutex<()>,
 }
 
-/// Side of the batch that runs the parts.
+/// The batch's side of the channel, which runs the parts.
 #[derive(Debug)]
-pub struct Asking {
-    pub(crate) parts: Arc<Parts>,
-    pub(crate) fed: mpsc::Receiver<Fed>,
+pub struct PartReceiver {
+    pub(crate) parts: Arc<SubmittedParts>,
+    pub(crate) events: mpsc::Receiver<FeedEvent>,
 }
 
-/// Makes both sides for the parts of a kernel's runs.
-pub fn asking(kernel: &str) -> (Asker, Asking) {
-    let parts = Arc::new(Parts { kernel: kernel.to_owned(), asked: Mutex::default() });
-    let (feed, fed) = mpsc::channel(MAX_FED);
-    (Asker { parts: Arc::clone(&parts), feed, order: Mutex::default() }, Asking { parts, fed })
+/// Creates a channel for submitting parts of the given kernel.
+pub fn channel(kernel: &str) -> (PartSender, PartReceiver) {
+    let parts = Arc::new(SubmittedParts { kernel: kernel.to_owned(), table: Mutex::default() });
+    let (event_sender, events) = mpsc::channel(FEED_CHANNEL_CAPACITY);
+    (
+        PartSender { parts: Arc::clone(&parts), event_sender, submit_lock: Mutex::default() },
+        PartReceiver { parts, events },
+    )
 }
 
-impl Asker {
-    /// Asks for a part of a run, and returns the number of its task.
-    pub fn add(&self, params: Params, part: u32) -> u32 {
-        let _order = lock(&self.order);
-        let mut asked = lock(&self.parts.asked);
-        let index = asked.added;
-        asked.open.insert(index, (params, part));
-        asked.added += 1;
-        // The driver needs the table before it takes more.
-        drop(asked);
-        // This fails only when the batch is over.
-        let _ = self.feed.blocking_send(Fed::More { job: JOB, tasks: 1 });
+impl PartSender {
+    /// Submits a part of a run, and returns the index of its task.
+    pub fn submit(&self, params: KernelParams, part_index: u32) -> u32 {
+        let _guard = lock(&self.submit_lock);
+        let mut table = lock(&self.parts.table);
+        let index = table.submitted_count;
+        table.pending.insert(index, (params, part_index));
+        table.submitted_count += 1;
+        // Unlock before the blocking send: the driver may need the table before it receives more events.
+        drop(table);
+        // Sending fails only if the batch has already finished.
+        let _ = self.event_sender.blocking_send(FeedEvent::TasksAdded { job: JOB, count: 1 });
         index
     }
 
-    /// Takes back what was asked for.
+    /// Cancels the task of a submitted part.
     pub fn cancel(&self, index: u32) {
-        let _ = self.feed.blocking_send(Fed::Unwanted { task: TaskId { job: JOB, index } });
+        let _ = self.event_sender.blocking_send(FeedEvent::TaskCancelled { task: TaskId { job: JOB, index } });
     }
 }
 
-impl Parts {
-    /// Returns the job of these parts.
-    pub(crate) fn job(self: &Arc<Self>) -> ReadyJob {
-        let work = Work::Kernel { name: self.kernel.clone(), params: Vec::new(), timeout_ms: 0 };
-        let spec = JobSpec { closed: false, retries: KERNEL_RETRIES, ..JobSpec::new(&self.kernel, work, 0) };
-        ReadyJob { spec, tasks: ReadyTasks::Parts(Arc::clone(self)) }
+impl SubmittedParts {
+    /// Returns the job that runs these parts.
+    pub(crate) fn prepare_job(self: &Arc<Self>) -> PreparedJob {
+        let payload = JobPayload::Kernel { name: self.kernel.clone(), params: Vec::new(), timeout_ms: 0 };
+        let spec = JobSpec { is_closed: false, retries: KERNEL_RETRIES, ..JobSpec::new(&self.kernel, payload, 0) };
+        PreparedJob { spec, tasks: PreparedTasks::Parts(Arc::clone(self)) }
     }
 }
 
-impl JobTasks for Parts {
-    fn part(&self, index: u32) -> Part {
-        let (params, index) = lock(&self.asked).open.get(&index).cloned().unwrap_or_default();
-        Part::Run { params: params.to_vec(), index }
+impl JobTasks for SubmittedParts {
+    fn payload(&self, index: u32) -> TaskPayload {
+        let (params, index) = lock(&self.table).pending.get(&index).cloned().unwrap_or_default();
+        TaskPayload::KernelRun { params: params.to_vec(), index }
     }
 
-    fn conclude(&self, index: u32) -> Asked {
-        lock(&self.asked).open.remove(&index);
-        Asked::default()
+    fn release(&self, index: u32) -> TaskInvocation {
+        lock(&self.table).pending.remove(&index);
+        TaskInvocation::default()
     }
 }

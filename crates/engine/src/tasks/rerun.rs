@@ -1,48 +1,52 @@
 //! Decides whether two attempts of a job's task may overlap.
 
-use titan_manager::Rerun;
-use titan_spec::batch::{Job, Run, Values};
+use titan_manager::RerunPolicy;
+use titan_spec::batch::{Job, JobValues, RunSpec};
 
 /// Returns the rerun policy of a job.
-pub(super) fn policy(job: &Job) -> Rerun {
+pub(super) fn policy(job: &Job) -> RerunPolicy {
     if let Some(service) = &job.service {
-        let is_replicated = matches!(&job.values, Values::Array(replicas) if replicas.count() > 1);
-        return if is_replicated && !service.is_stateful { Rerun::Unresponsive } else { Rerun::Lost };
+        let is_replicated = matches!(&job.values, JobValues::Array(replicas) if replicas.count() > 1);
+        return if is_replicated && !service.is_stateful { RerunPolicy::Unresponsive } else { RerunPolicy::Lost };
     }
     // Declaring outputs promises that a command has no other effects. `--sync` alone promises nothing.
-    let is_pure = matches!(job.run, Run::Kernel(_) | Run::Kernels { .. }) || !job.outputs.is_empty();
-    let allowed = match job.rerun {
+    let is_pure = matches!(job.run, RunSpec::Kernel(_) | RunSpec::KernelPerTask { .. }) || !job.outputs.is_empty();
+    let allowed_policy = match job.rerun {
         Some(explicit) => explicit,
-        None if is_pure => Rerun::Anytime,
-        None if job.is_idempotent => Rerun::Unresponsive,
-        None => Rerun::Lost,
+        None if is_pure => RerunPolicy::Anytime,
+        None if job.is_idempotent => RerunPolicy::Unresponsive,
+        None => RerunPolicy::Lost,
     };
     // A speculative attempt would take a GPU from other tasks, or compete for the checkpoint.
-    let is_costly = job.request.gpu_thousandths > 0 || job.checkpoint.is_some();
-    if allowed == Rerun::Anytime && is_costly { Rerun::Unresponsive } else { allowed }
+    let is_speculation_costly = job.request.gpu_thousandths > 0 || job.checkpoint.is_some();
+    if allowed_policy == RerunPolicy::Anytime && is_speculation_costly {
+        RerunPolicy::Unresponsive
+    } else {
+        allowed_policy
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn stored(json: &str) -> Job {
+    fn parse_job(json: &str) -> Job {
         serde_json::from_str(json).unwrap()
     }
 
     #[test]
-    fn only_an_idempotent_command_is_rerun_before_its_lease_expires_with_or_without_sync() {
+    fn early_rerun_requires_idempotent_command_regardless_of_sync() {
         for sync in [None, Some(Default::default())] {
-            let policy_of = |json| policy(&Job { sync: sync.clone(), ..stored(json) });
-            assert_eq!(policy_of(r#"{ "name": "a" }"#), Rerun::Lost);
-            assert_eq!(policy_of(r#"{ "is_idempotent": true }"#), Rerun::Unresponsive);
+            let policy_of = |json| policy(&Job { sync: sync.clone(), ..parse_job(json) });
+            assert_eq!(policy_of(r#"{ "name": "a" }"#), RerunPolicy::Lost);
+            assert_eq!(policy_of(r#"{ "is_idempotent": true }"#), RerunPolicy::Unresponsive);
         }
     }
 
     #[test]
-    fn an_explicit_policy_applies_but_never_speculates_on_a_gpu() {
-        assert_eq!(policy(&stored(r#"{ "rerun": "Anytime" }"#)), Rerun::Anytime);
-        let on_gpu = stored(r#"{ "rerun": "Anytime", "request": { "gpu_thousandths": 1000 } }"#);
-        assert_eq!(policy(&on_gpu), Rerun::Unresponsive);
+    fn explicit_policy_applies_except_speculation_on_gpu() {
+        assert_eq!(policy(&parse_job(r#"{ "rerun": "Anytime" }"#)), RerunPolicy::Anytime);
+        let gpu_job = parse_job(r#"{ "rerun": "Anytime", "request": { "gpu_thousandths": 1000 } }"#);
+        assert_eq!(policy(&gpu_job), RerunPolicy::Unresponsive);
     }
 }

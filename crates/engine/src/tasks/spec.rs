@@ -1,202 +1,213 @@
-//! A job as the manager and the agents see it.
+//! Converts the jobs of a batch into specifications for the manager and the agents.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kernels::{Plan, Request};
+use kernels::{KernelPlan, PlanRequest};
 use titan_collections::SortedSet;
 use titan_config::Error;
 use titan_config::cluster::Scheduler;
-use titan_config::paths::FILES_OF_OTHERS;
-use titan_manager::{Condition, JobSpec, Serves};
-use titan_proto::command::{self, CommandJob, ProjectId, SETUP_DIRECTORY, Secret, VENV_DIRECTORY};
+use titan_config::paths::MIRRORED_FILES_DIR;
+use titan_manager::{JobSpec, LabelConstraint, ServiceSpec};
+use titan_proto::command::{self, CommandJob, ProjectId, SETUP_DIR_ENV, Secret, VENV_DIR_ENV};
 use titan_proto::files::OutputPattern;
 use titan_proto::id::JobId;
-use titan_proto::message::Work;
-use titan_spec::batch::job::{KernelRun, Target};
-use titan_spec::batch::service::fixed_ports;
-use titan_spec::batch::{Batch, InputSpec, Job, Lists, Run, Stdin, Values, Workdir};
-use titan_spec::paths::Input;
+use titan_proto::message::JobPayload;
+use titan_spec::batch::job::{KernelRun, OutputTarget};
+use titan_spec::batch::service::fixed_port_resources;
+use titan_spec::batch::{Batch, InputSpec, Job, JobValues, RunSpec, StdinSpec, ValueLists, Workdir};
+use titan_spec::paths::DeclaredInput;
 
 use super::command::{CommandTasks, TaskValues};
-use super::kernels::{KernelRuns, find, planless};
-use super::parts::Parts;
-use super::table::Table;
-use super::{JobTasks, Numbered, identity_of, rerun};
+use super::kernel_array::{KernelArray, find_kernel, invalid_options_error};
+use super::parts::SubmittedParts;
+use super::table::ValueTable;
+use super::{IndexOnlyTasks, JobTasks, hash_identity, rerun};
 
 /// Default number of retries for a kernel's task.
 pub(super) const KERNEL_RETRIES: u32 = 2;
-/// Most tasks that are read and not yet reported: enough that no slot waits, few enough that memory is bounded.
+/// Maximum number of tasks that have been read but not reported. It is high enough to keep all slots busy, and bounds
+/// memory use.
 const MAX_OPEN_TASKS: usize = 10_000;
-/// Larger limit for output that is printed in order, where tasks that have ended wait for those before them.
+/// The limit for output that is printed in task order, where finished tasks wait for earlier ones.
 const MAX_OPEN_TASKS_IN_ORDER: usize = 100_000;
-/// Limits on the chunks of a pipe that wait for a worker. They take disk space.
+/// Limits on the chunks of a pipe that are waiting for a worker, because they take up disk space.
 const MAX_WAITING_CHUNKS: usize = 32;
 const MAX_WAITING_BYTES: u64 = 32 << 20;
 
 /// A job that is ready to run.
-pub struct ReadyJob {
-    /// The manager's view of it.
+pub struct PreparedJob {
+    /// The manager's view of the job.
     pub spec: JobSpec,
-    pub tasks: ReadyTasks,
+    pub tasks: PreparedTasks,
 }
 
-/// The tasks of a job, by their kind.
-pub enum ReadyTasks {
+/// The tasks of a job, for each kind of job.
+pub enum PreparedTasks {
     Command(Arc<CommandTasks>),
     /// An array of kernel runs.
-    Kernels(Arc<KernelRuns>),
-    /// Parts of one kernel run.
-    Kernel(Box<dyn Plan>),
-    /// Parts that a program asks for.
-    Parts(Arc<Parts>),
+    KernelArray(Arc<KernelArray>),
+    /// The parts of a single kernel run.
+    Kernel(Box<dyn KernelPlan>),
+    /// Kernel parts that a program submits.
+    Parts(Arc<SubmittedParts>),
 }
 
-impl ReadyTasks {
-    /// Returns what the driver needs to know of them.
-    pub(crate) fn for_driver(&self) -> Arc<dyn JobTasks> {
+impl PreparedTasks {
+    /// Returns the interface through which the driver and the sinks access these tasks.
+    pub(crate) fn to_job_tasks(&self) -> Arc<dyn JobTasks> {
         match self {
             Self::Command(tasks) => Arc::clone(tasks) as _,
-            Self::Kernels(runs) => Arc::clone(runs) as _,
-            Self::Kernel(_) => Arc::new(Numbered),
+            Self::KernelArray(array) => Arc::clone(array) as _,
+            Self::Kernel(_) => Arc::new(IndexOnlyTasks),
             Self::Parts(parts) => Arc::clone(parts) as _,
         }
     }
 }
 
-impl ReadyJob {
-    /// Makes the tasks of a job. `directory` is that of its batch.
-    pub fn new(batch: &Batch, job: &Job, directory: &Path) -> Result<Self, Error> {
-        let scheduler = batch.rules.over(&batch.cluster.scheduler);
+impl PreparedJob {
+    /// Prepares a job of the batch that is stored in `batch_dir`.
+    pub fn new(batch: &Batch, job: &Job, batch_dir: &Path) -> Result<Self, Error> {
+        let scheduler = batch.settings.apply_to(&batch.cluster.scheduler);
         match &job.run {
-            Run::Command(_) | Run::Shell(_) => Ok(command_job(batch, job, &scheduler, directory)),
-            Run::Kernel(run) => {
-                let plan = plan(run)?;
-                let work =
-                    Work::Kernel { name: run.kernel.clone(), params: plan.params(), timeout_ms: timeout_ms(job) };
+            RunSpec::Command(_) | RunSpec::Shell(_) => Ok(prepare_command_job(batch, job, &scheduler, batch_dir)),
+            RunSpec::Kernel(run) => {
+                let plan = plan_kernel_run(run)?;
+                let payload =
+                    JobPayload::Kernel { name: run.kernel.clone(), params: plan.params(), timeout_ms: timeout_ms(job) };
                 let spec = JobSpec {
                     slot_memory_bytes: plan.task_memory_bytes(),
-                    ..spec(job, &scheduler, work, plan.tasks(), KERNEL_RETRIES)
+                    ..base_spec(job, &scheduler, payload, plan.task_count(), KERNEL_RETRIES)
                 };
-                Ok(Self { spec, tasks: ReadyTasks::Kernel(plan) })
+                Ok(Self { spec, tasks: PreparedTasks::Kernel(plan) })
             }
-            Run::Kernels { .. } => {
-                let runs = KernelRuns::new(job)?;
+            RunSpec::KernelPerTask { .. } => {
+                let array = KernelArray::new(job)?;
                 let spec = JobSpec {
-                    slot_memory_bytes: runs.task_memory_bytes(),
-                    group: runs.group(),
-                    ..spec(job, &scheduler, runs.first_work(), runs.tasks(), KERNEL_RETRIES)
+                    slot_memory_bytes: array.task_memory_bytes(),
+                    group_size: array.group_size(),
+                    ..base_spec(job, &scheduler, array.job_payload(), array.task_count(), KERNEL_RETRIES)
                 };
-                Ok(Self { spec, tasks: ReadyTasks::Kernels(Arc::new(runs)) })
+                Ok(Self { spec, tasks: PreparedTasks::KernelArray(Arc::new(array)) })
             }
         }
     }
 }
 
-/// Makes the plan of a kernel's run. Fails if the kernel refuses its options.
-pub fn plan(run: &KernelRun) -> Result<Box<dyn Plan>, Error> {
+/// Plans a kernel run. Fails if the kernel rejects its options.
+pub fn plan_kernel_run(run: &KernelRun) -> Result<Box<dyn KernelPlan>, Error> {
     let outputs = run.outputs.keys().cloned().collect();
     let mut options = run.options.clone();
-    if run.outputs.values().any(|target| matches!(target, Target::Film(_))) {
-        options.insert(Request::ENCODED.to_owned(), String::new());
+    if run.outputs.values().any(|target| matches!(target, OutputTarget::Video(_))) {
+        options.insert(PlanRequest::ENCODED_OPTION.to_owned(), String::new());
     }
-    find(&run.kernel)?.plan(&Request { options, outputs, slots: run.slots }).map_err(planless)
+    find_kernel(&run.kernel)?.plan(&PlanRequest { options, outputs, slots: run.slots }).map_err(invalid_options_error)
 }
 
-fn spec(job: &Job, scheduler: &Scheduler, work: Work, tasks: u32, retries: u32) -> JobSpec {
+fn base_spec(job: &Job, scheduler: &Scheduler, payload: JobPayload, task_count: u32, default_retries: u32) -> JobSpec {
     JobSpec {
-        retries: job.retries.or(scheduler.retries).unwrap_or(retries),
-        retry_wait: job.retry_wait.or(scheduler.retry_wait),
+        retries: job.retries.or(scheduler.retries).unwrap_or(default_retries),
+        retry_delay: job.retry_wait.or(scheduler.retry_wait),
         request: job.request.clone(),
         rerun: rerun::policy(job),
         priority: job.priority,
-        after: job.after.clone(),
-        commits: job.returns_files(),
-        ..JobSpec::new(&job.name, work, tasks)
+        dependencies: job.dependencies.clone(),
+        commits_outputs: job.has_output_files(),
+        ..JobSpec::new(&job.name, payload, task_count)
     }
 }
 
-fn command_job(batch: &Batch, job: &Job, scheduler: &Scheduler, directory: &Path) -> ReadyJob {
+fn prepare_command_job(batch: &Batch, job: &Job, scheduler: &Scheduler, batch_dir: &Path) -> PreparedJob {
     let workdir = workdir(batch, job);
-    let in_scratch = workdir == command::Workdir::Scratch;
-    let (values, tasks) = match &job.values {
-        Values::Array(array) => (TaskValues::Array(array.clone()), Some(array.count() as u32)),
-        Values::OnHost(host) => (TaskValues::OnHost(host.clone()), Some(1)),
-        Values::Lists(_) | Values::Given => {
-            let max_open = if batch.printing.tasks.keeps_order() { MAX_OPEN_TASKS_IN_ORDER } else { MAX_OPEN_TASKS };
-            let max_waiting = (job.stdin == Stdin::PipeChunk).then(|| max_waiting_chunks(&job.values));
-            (TaskValues::Table(Table::new(max_open).with_max_waiting(max_waiting)), None)
+    let runs_in_scratch = workdir == command::TaskWorkdir::Scratch;
+    let (values, task_count) = match &job.values {
+        JobValues::Array(array) => (TaskValues::Array(array.clone()), Some(array.count() as u32)),
+        JobValues::OnHost(host) => (TaskValues::OnHost(host.clone()), Some(1)),
+        JobValues::Lists(_) | JobValues::Dynamic => {
+            let max_open = if batch.output.mode.keeps_order() { MAX_OPEN_TASKS_IN_ORDER } else { MAX_OPEN_TASKS };
+            let max_waiting = (job.stdin == StdinSpec::PipeChunk).then(|| max_waiting_chunks(&job.values));
+            (TaskValues::Table(ValueTable::new(max_open).with_max_waiting(max_waiting)), None)
         }
     };
     let command = CommandJob {
-        // The only task of a host's job knows itself by its host.
-        name: if let Values::OnHost(host) = &job.values { host.clone() } else { job.name.clone() },
-        // Variables with replacement strings come with each task.
+        // A per-host job has a single task, which is identified by the name of its host.
+        name: if let JobValues::OnHost(host) = &job.values { host.clone() } else { job.name.clone() },
+        // Variables with placeholders are sent with each task instead.
         env: job
             .env
             .iter()
-            .filter(|variable| !variable.value.has_holes())
-            .map(|variable| (variable.name.clone(), Secret(variable.value.whole(&[], 1))))
+            .filter(|variable| !variable.value.has_placeholders())
+            .map(|variable| (variable.name.clone(), Secret(variable.value.expand(&[], 1))))
             .collect(),
-        setup: setup(job).map(Secret),
+        setup: setup_script(job).map(Secret),
         setup_has_inputs: setup_has_inputs(job),
         project: job.sync.as_ref().map(|_| project_id(&batch.root)),
-        // The snapshot has it.
+        // Set later, from the batch's snapshot.
         venv: None,
         gpu_thousandths: job.request.gpu_thousandths,
         workdir,
         timeout_ms: timeout_ms(job),
-        kill_after_ms: millis(job.service.as_ref().map_or(batch.rules.kill_after, |service| service.stop_within)),
+        kill_after_ms: saturating_millis(
+            job.service.as_ref().map_or(batch.settings.kill_after, |service| service.stop_timeout),
+        ),
         nice: job.nice,
         cpus: job.request.cpus,
         memory_bytes: job.request.memory_bytes,
         resources: job.request.resources.iter().map(|(name, count)| (name.clone(), *count)).collect(),
-        captures: !job.is_mute,
-        service: job.service.as_ref().map(|service| Box::new(service.for_agents(!batch.cluster.is_local()))),
-        needs: needs(batch, job),
+        captures_output: !job.discards_output,
+        service: job.service.as_ref().map(|service| Box::new(service.to_agent_config(!batch.cluster.is_local()))),
+        required_services: required_service_names(batch, job),
     };
-    let mut spec =
-        JobSpec { closed: tasks.is_some(), ..spec(job, scheduler, Work::Command(command), tasks.unwrap_or(0), 0) };
+    let mut spec = JobSpec {
+        is_closed: task_count.is_some(),
+        ..base_spec(job, scheduler, JobPayload::Command(command), task_count.unwrap_or(0), 0)
+    };
     if let Some(service) = &job.service {
-        spec.service =
-            Some(Serves { enough: service.enough, is_stateful: service.is_stateful, names: named(batch, job) });
-        spec.request.is_beside = true;
-        // Each host has a fixed port once.
-        let fixed = fixed_ports(service).map(|name| (name, 1));
-        spec.request.resources.extend(fixed);
-        // They come first, since others wait for them.
+        spec.service = Some(ServiceSpec {
+            min_ready: service.min_ready,
+            is_stateful: service.is_stateful,
+            referenced_services: referenced_services(batch, job),
+        });
+        spec.request.is_slotless = true;
+        // A fixed port is a resource that each host has exactly once.
+        let port_resources = fixed_port_resources(service).map(|name| (name, 1));
+        spec.request.resources.extend(port_resources);
+        // Services start first, because other jobs wait for them.
         spec.priority = i32::MAX;
     }
-    if let Values::OnHost(host) = &job.values {
-        let condition = Condition { label: "name".to_owned(), value: Some(host.clone()), negated: false };
-        spec.request.wanted.push(condition);
+    if let JobValues::OnHost(host) = &job.values {
+        let constraint = LabelConstraint { label: "name".to_owned(), value: Some(host.clone()), negated: false };
+        spec.request.constraints.push(constraint);
     }
     let tasks = CommandTasks {
         job: job.clone(),
         values,
-        in_scratch,
-        leaves_only_files: job.service.is_none() && needed(batch, job).all(is_known_by_its_rules),
-        served_by: needed(batch, job).next().map(|_| identity_of(&needed(batch, job).collect::<Vec<_>>())),
-        follows: followed(batch, job),
+        runs_in_scratch,
+        is_reusable: job.service.is_none() && required_services(batch, job).all(is_determined_by_definition),
+        services_hash: required_services(batch, job)
+            .next()
+            .map(|_| hash_identity(&required_services(batch, job).collect::<Vec<_>>())),
+        order_only_dependencies: order_only_dependencies(batch, job),
         root: batch.cluster.is_local().then(|| batch.root.clone()),
-        kept_stdin: directory.join(titan_store::intake::STDIN),
+        saved_stdin_path: batch_dir.join(titan_store::saved_pipe::STDIN_FILE),
     };
-    ReadyJob { spec, tasks: ReadyTasks::Command(Arc::new(tasks)) }
+    PreparedJob { spec, tasks: PreparedTasks::Command(Arc::new(tasks)) }
 }
 
-/// Returns how many chunks of a pipe are prepared while no worker wants them.
-fn max_waiting_chunks(values: &Values) -> usize {
-    let Values::Lists(Lists { splitting: Some(splitting), .. }) = values else { return MAX_WAITING_CHUNKS };
-    ((MAX_WAITING_BYTES / splitting.min_bytes.max(1)) as usize).clamp(1, MAX_WAITING_CHUNKS)
+/// Returns how many chunks of a pipe may be read ahead of the workers.
+fn max_waiting_chunks(values: &JobValues) -> usize {
+    let JobValues::Lists(ValueLists { split_rules: Some(split_rules), .. }) = values else { return MAX_WAITING_CHUNKS };
+    ((MAX_WAITING_BYTES / split_rules.min_bytes.max(1)) as usize).clamp(1, MAX_WAITING_CHUNKS)
 }
 
-/// Returns the job's setup, after the lines that activate its Python environment and enter its copy of the shared inputs.
-fn setup(job: &Job) -> Option<Vec<u8>> {
+/// Returns the job's setup script, preceded by commands that activate its Python environment and change into its copy
+/// of the shared inputs.
+fn setup_script(job: &Job) -> Option<Vec<u8>> {
     let activate =
-        format!("unset PYTHONHOME; export VIRTUAL_ENV=\"${VENV_DIRECTORY}\" PATH=\"${VENV_DIRECTORY}/bin:$PATH\"; ");
-    let enter = format!("cd \"${SETUP_DIRECTORY}\" || exit; ");
+        format!("unset PYTHONHOME; export VIRTUAL_ENV=\"${VENV_DIR_ENV}\" PATH=\"${VENV_DIR_ENV}/bin:$PATH\"; ");
+    let enter = format!("cd \"${SETUP_DIR_ENV}\" || exit; ");
     let prefix = [job.has_venv.then_some(activate), setup_has_inputs(job).then_some(enter)]
         .into_iter()
         .flatten()
@@ -205,83 +216,95 @@ fn setup(job: &Job) -> Option<Vec<u8>> {
         .then(|| [prefix.as_bytes(), job.setup.as_deref().unwrap_or_default()].concat())
 }
 
-/// Returns true if the setup runs in a copy of the shared inputs. A script that names none of a job's `base` paths runs in the
-/// host's working directory, where scripts for earlier releases expect to be.
+/// Returns true if the setup script runs in a copy of the shared inputs.
+///
+/// A script that mentions none of the job's `base` paths runs in the host's working directory instead, as scripts
+/// written for earlier releases expect.
 fn setup_has_inputs(job: &Job) -> bool {
     let Some(setup) = &job.setup else { return false };
-    let is_named = |input: &Input| {
-        let pattern = OutputPattern { text: input.own_place().to_vec(), is_glob: input.is_glob };
+    let is_mentioned = |input: &DeclaredInput| {
+        let pattern = OutputPattern { text: input.task_path().to_vec(), is_glob: input.is_glob };
         let words = setup.split(|byte| byte.is_ascii_whitespace() || b"\"'`;&|<>()=:".contains(byte));
         let mut paths = words.map(|word| word.strip_prefix(b"$PWD/").or(word.strip_prefix(b"./")).unwrap_or(word));
-        let has_blank =
-            pattern.text.contains(&b' ') && setup.windows(pattern.text.len()).any(|part| part == pattern.text);
-        pattern.text.is_empty() || has_blank || paths.any(|path| pattern.covers(path))
+        let matches_with_spaces =
+            pattern.text.contains(&b' ') && setup.windows(pattern.text.len()).any(|window| window == pattern.text);
+        pattern.text.is_empty() || matches_with_spaces || paths.any(|path| pattern.covers(path))
     };
-    job.sync.is_some() || job.base.iter().any(is_named)
+    job.sync.is_some() || job.shared_inputs.iter().any(is_mentioned)
 }
 
-/// Identifies a project by its local path. The leader of a detached batch has that path below its own directory.
+/// Identifies a project by its local path. The leader of a detached batch mirrors that path under its own directory, so
+/// that prefix is stripped.
 fn project_id(root: &Path) -> ProjectId {
-    let copies = root.ancestors().find(|above| above.file_name().is_some_and(|name| name == FILES_OF_OTHERS));
-    let path = root.strip_prefix(copies.unwrap_or(Path::new("/"))).unwrap_or(root);
-    ProjectId(u64::from_le_bytes(*identity_of(&path.as_os_str().as_bytes()).0.first_chunk().expect("a hash is longer")))
+    let mirror_dir =
+        root.ancestors().find(|ancestor| ancestor.file_name().is_some_and(|name| name == MIRRORED_FILES_DIR));
+    let path = root.strip_prefix(mirror_dir.unwrap_or(Path::new("/"))).unwrap_or(root);
+    ProjectId(u64::from_le_bytes(
+        *hash_identity(&path.as_os_str().as_bytes()).0.first_chunk().expect("a hash has at least 8 bytes"),
+    ))
 }
 
-/// Returns the names of the services that a job needs.
-fn needs(batch: &Batch, job: &Job) -> Vec<String> {
-    needed(batch, job).map(|service| service.name.clone()).collect()
+/// Returns the names of the services that a job depends on.
+fn required_service_names(batch: &Batch, job: &Job) -> Vec<String> {
+    required_services(batch, job).map(|service| service.name.clone()).collect()
 }
 
-/// Returns the services whose places stand in the words or variables of a job.
-fn named(batch: &Batch, job: &Job) -> Vec<JobId> {
-    let names: SortedSet<&str> = job.run.services().chain(job.env.iter().flat_map(|it| it.value.services())).collect();
+/// Returns the services that placeholders in the job's command or environment refer to.
+fn referenced_services(batch: &Batch, job: &Job) -> Vec<JobId> {
+    let names: SortedSet<&str> =
+        job.run.service_names().chain(job.env.iter().flat_map(|variable| variable.value.service_names())).collect();
     let services = batch.jobs.iter().zip(0..).filter(|(job, _)| names.contains(job.name.as_str()));
-    services.map(|(_, number)| JobId(number)).collect()
+    services.map(|(_, job_index)| JobId(job_index)).collect()
 }
 
-fn needed<'b>(batch: &'b Batch, job: &'b Job) -> impl Iterator<Item = &'b Job> {
-    let jobs = job.after.iter().filter_map(|after| batch.jobs.get(after.job.0 as usize));
+fn required_services<'b>(batch: &'b Batch, job: &'b Job) -> impl Iterator<Item = &'b Job> {
+    let jobs = job.dependencies.iter().filter_map(|dependency| batch.jobs.get(dependency.job.0 as usize));
     jobs.filter(|job| job.service.is_some())
 }
 
-/// True if a service serves the same whenever its entry in the batch file is the same.
-fn is_known_by_its_rules(job: &Job) -> bool {
+/// Returns true if a service's behavior depends only on its entry in the batch file, not on state or input files.
+fn is_determined_by_definition(job: &Job) -> bool {
     let is_stateful = job.service.as_ref().is_some_and(|service| service.is_stateful);
-    !is_stateful && job.inputs.is_empty() && job.base.is_empty() && job.stdin == Stdin::Nothing
+    !is_stateful && job.inputs.is_empty() && job.shared_inputs.is_empty() && job.stdin == StdinSpec::Null
 }
 
-/// Returns the jobs that a job waits for without being given their files.
-fn followed(batch: &Batch, job: &Job) -> Vec<JobId> {
-    let returns_files = |other: JobId| batch.jobs.get(other.0 as usize).is_some_and(Job::returns_files);
-    let is_given =
-        |other: JobId| job.inputs.contains(&InputSpec::OfJob(other)) || (job.sync.is_some() && returns_files(other));
+/// Returns the jobs that a job waits for without receiving their output files.
+fn order_only_dependencies(batch: &Batch, job: &Job) -> Vec<JobId> {
+    let has_output_files = |other: JobId| batch.jobs.get(other.0 as usize).is_some_and(Job::has_output_files);
+    let provides_inputs = |other: JobId| {
+        job.inputs.contains(&InputSpec::JobOutputs(other)) || (job.sync.is_some() && has_output_files(other))
+    };
     let is_service = |other: JobId| batch.jobs.get(other.0 as usize).is_some_and(|job| job.service.is_some());
-    job.after.iter().map(|after| after.job).filter(|job| !is_given(*job) && !is_service(*job)).collect()
+    job.dependencies
+        .iter()
+        .map(|dependency| dependency.job)
+        .filter(|job| !provides_inputs(*job) && !is_service(*job))
+        .collect()
 }
 
-/// Returns the folder in which the tasks of a job run. Tasks that declare files have one of their own.
-pub fn workdir(batch: &Batch, job: &Job) -> command::Workdir {
-    let is_here = batch.cluster.is_local();
+/// Returns the working directory of a job's tasks. A task that declares files gets its own scratch directory.
+pub fn workdir(batch: &Batch, job: &Job) -> command::TaskWorkdir {
+    let is_local = batch.cluster.is_local();
     match &job.workdir {
-        // What a service keeps may lie in a folder of the host.
-        Workdir::Named(_) if job.service.is_some() => command::Workdir::Inherited,
-        _ if job.has_files() => command::Workdir::Scratch,
-        // Each task names its own folder.
-        Workdir::Named(_) => command::Workdir::Inherited,
-        Workdir::Here if is_here => command::Workdir::Folder(batch.root.as_os_str().as_bytes().to_vec()),
-        // The agent already runs in the folder that is set for its host, and tasks inherit it.
-        Workdir::OfHost if is_here || batch.cluster.hosts.iter().all(|host| host.workdir.is_some()) => {
-            command::Workdir::Inherited
+        // A service may keep its state in a directory on the host.
+        Workdir::Path(_) if job.service.is_some() => command::TaskWorkdir::Inherited,
+        _ if job.has_files() => command::TaskWorkdir::Scratch,
+        // The directory is sent with each task.
+        Workdir::Path(_) => command::TaskWorkdir::Inherited,
+        Workdir::Auto if is_local => command::TaskWorkdir::Path(batch.root.as_os_str().as_bytes().to_vec()),
+        // The agent already runs in the host's configured directory, and tasks inherit it.
+        Workdir::HostDefault if is_local || batch.cluster.hosts.iter().all(|host| host.workdir.is_some()) => {
+            command::TaskWorkdir::Inherited
         }
-        Workdir::Fresh | Workdir::Here | Workdir::OfHost => command::Workdir::Scratch,
+        Workdir::Scratch | Workdir::Auto | Workdir::HostDefault => command::TaskWorkdir::Scratch,
     }
 }
 
-/// Returns how long a task of a job may run, in milliseconds; 0 means without limit.
+/// Returns the timeout for a job's tasks in milliseconds, or 0 if there is none.
 pub(super) fn timeout_ms(job: &Job) -> u64 {
-    job.timeout.map_or(0, |span| millis(span).max(1))
+    job.timeout.map_or(0, |timeout| saturating_millis(timeout).max(1))
 }
 
-fn millis(span: Duration) -> u64 {
-    u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
+fn saturating_millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

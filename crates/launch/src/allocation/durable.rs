@@ -1,4 +1,5 @@
-//! An allocation that outlives its connections: a Slurm batch job or a Kubernetes pod, here both called a job.
+//! Manages allocations that outlive their connections: Slurm batch jobs and Kubernetes pods. This module calls both
+//! "jobs".
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,237 +10,252 @@ use titan_platform::sync::lock;
 use tokio::time::{Instant, timeout};
 
 use super::placeholder::GREETING;
-use super::site::Site;
-use super::{AllocationTerms, Allocator, OnPending, Polling, Recovered, reserve_briefly};
-use crate::bootstrap::{Lines, Requirements};
-use crate::control::Cleanup;
-use crate::{BoxFuture, LaunchError, LaunchErrorKind, Launcher, Launching, Link, Shell, bootstrap};
+use super::submit_host::SubmitHost;
+use super::{AllocationTerms, Allocator, PendingCallback, RecoveredAllocation, SchedulerPoller, reserve_briefly};
+use crate::bootstrap::{AgentSettings, MarkedLineReader};
+use crate::control_dir::ExitHook;
+use crate::{AgentLink, BoxFuture, HostShell, LaunchContext, LaunchError, LaunchErrorKind, Launcher, bootstrap};
 
-/// Maximum wait for the end of a cancelled job. Schedulers kill what is left after half a minute.
-const END_TIMEOUT: Duration = Duration::from_secs(90);
+/// How long to wait for a cancelled job to exit. Schedulers kill its remaining processes after 30 seconds.
+const JOB_EXIT_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// A scheduler, as one host sees it.
-pub(super) trait Scheduler: Send + Sync {
-    fn site(&self) -> &Site;
+/// Submits and lists the jobs of one host.
+pub(super) trait ExternalScheduler: Send + Sync {
+    fn submit_host(&self) -> &SubmitHost;
 
-    /// Submits a job that runs the placeholder.
-    fn submit(&self, launching: &Launching) -> impl Future<Output = Result<Submitted, LaunchError>> + Send;
+    /// Submits a job that runs the placeholder script.
+    fn submit(&self, context: &LaunchContext) -> impl Future<Output = Result<SubmitOutcome, LaunchError>> + Send;
 
-    /// Lists the host's jobs, including those of earlier managers.
-    fn jobs(&self, launching: &Launching) -> impl Future<Output = Result<Vec<Job>, LaunchError>> + Send;
+    /// Lists the host's jobs, including those that previous managers submitted.
+    fn list_jobs(&self, context: &LaunchContext)
+    -> impl Future<Output = Result<Vec<SchedulerJob>, LaunchError>> + Send;
 }
 
-pub(super) enum Submitted {
-    Accepted(Job),
-    /// The user has reached a limit, so the request has to be repeated later.
+pub(super) enum SubmitOutcome {
+    Accepted(SchedulerJob),
+    /// The user has reached a quota, so the job must be resubmitted later.
     Deferred(String),
 }
 
+/// A Slurm job or a Kubernetes pod.
 #[derive(Debug, Clone)]
-pub(super) struct Job {
+pub(super) struct SchedulerJob {
     pub(super) id: String,
-    pub(super) state: JobState,
-    /// The command that removes the job if its ID is appended. `None` if nothing is left to remove.
-    pub(super) cancel: Option<String>,
-    /// Alternative commands that run the connector in the job.
-    pub(super) connect: Vec<String>,
+    pub(super) state: SchedulerJobState,
+    /// The command that cancels the job when its ID is appended. `None` if there is nothing to cancel.
+    pub(super) cancel_command: Option<String>,
+    /// Commands that run the connector script in the job. They are tried in order.
+    pub(super) connect_commands: Vec<String>,
 }
 
 #[derive(Debug, Clone)]
-pub(super) enum JobState {
+pub(super) enum SchedulerJobState {
     Pending(Option<String>),
-    /// It has failed to start, and the scheduler tries again. Not every report has the cause.
+    /// The job has failed to start, and the scheduler is retrying. The scheduler does not always report the `cause`.
     Retrying {
-        problem: String,
+        message: String,
         cause: Option<String>,
         hint: &'static str,
     },
-    /// It is not going to start.
+    /// The job will never start.
     Stuck(LaunchError),
     Running(AllocationTerms),
-    /// It is being stopped for this reason.
-    Ending(String),
-    /// None of its processes is left.
+    /// The job is being stopped for the given reason.
+    Stopping(String),
+    /// All of the job's processes have exited.
     Ended(String),
 }
 
-impl JobState {
+impl SchedulerJobState {
     fn has_ended(&self) -> bool {
         matches!(self, Self::Ended(_))
     }
 }
 
-pub(super) struct Durable<S> {
+/// Launches agents in a job that keeps running between connections.
+pub(super) struct DurableLauncher<S> {
     pub(super) scheduler: S,
-    requirements: Requirements,
-    /// The job in use, as last seen, and its registration for the case that Titan is killed.
-    current: Mutex<Option<(Job, Option<Cleanup>)>>,
-    /// True if the scheduler may have a job that is not `current`: from an earlier manager, or from an unanswered request.
-    may_have_unknown: AtomicBool,
+    settings: AgentSettings,
+    /// The last known state of the job in use, and the hook that cancels it if Titan is killed.
+    current_job: Mutex<Option<(SchedulerJob, Option<ExitHook>)>>,
+    /// Whether the scheduler may have a job other than `current_job`, either from a previous manager or from a
+    /// submission whose reply was lost.
+    may_have_untracked_job: AtomicBool,
 }
 
-impl<S: Scheduler> Durable<S> {
+impl<S: ExternalScheduler> DurableLauncher<S> {
     pub(super) fn new(host: &Host, scheduler: S) -> Self {
-        let requirements = Requirements::of(host);
-        Self { scheduler, requirements, current: Mutex::default(), may_have_unknown: AtomicBool::new(false) }
+        let settings = AgentSettings::from_host(host);
+        Self { scheduler, settings, current_job: Mutex::default(), may_have_untracked_job: AtomicBool::new(false) }
     }
 
-    fn current(&self) -> Option<Job> {
-        lock(&self.current).as_ref().map(|(job, _)| job.clone())
+    fn current_job(&self) -> Option<SchedulerJob> {
+        lock(&self.current_job).as_ref().map(|(job, _)| job.clone())
     }
 
-    fn set_current(&self, job: Job, launching: &Launching) {
-        let mut current = lock(&self.current);
-        let registered = current.take().filter(|(old, _)| old.id == job.id).and_then(|(_, cleanup)| cleanup);
-        let cleanup = registered.or_else(|| {
-            let command = self.scheduler.site().standalone(launching, job.cancel.as_ref()?);
-            launching.control.as_ref()?.on_exit(&command, &job.id)
+    fn set_current_job(&self, job: SchedulerJob, context: &LaunchContext) {
+        let mut current = lock(&self.current_job);
+        let existing_hook =
+            current.take().filter(|(previous, _)| previous.id == job.id).and_then(|(_, exit_hook)| exit_hook);
+        let exit_hook = existing_hook.or_else(|| {
+            let command = self.scheduler.submit_host().standalone_command(context, job.cancel_command.as_ref()?);
+            context.control_dir.as_ref()?.register_exit_hook(&command, &job.id)
         });
-        *current = Some((job, cleanup));
+        *current = Some((job, exit_hook));
     }
 
-    fn forget_current(&self) {
-        lock(&self.current).take().and_then(|(_, cleanup)| cleanup).into_iter().for_each(Cleanup::cancel);
+    fn forget_current_job(&self) {
+        lock(&self.current_job).take().and_then(|(_, exit_hook)| exit_hook).into_iter().for_each(ExitHook::cancel);
     }
 
-    /// Submits a job, and makes it the current one. Returns the reason if it has to be submitted later.
-    pub(super) async fn submit(&self, launching: &Launching) -> Result<Option<String>, LaunchError> {
-        self.may_have_unknown.store(true, Ordering::Relaxed);
-        let submitted = self.scheduler.submit(launching).await;
-        if submitted.as_ref().err().is_none_or(|error| error.kind == LaunchErrorKind::Permanent) {
-            self.may_have_unknown.store(false, Ordering::Relaxed);
+    /// Submits a job and makes it the current job. Returns `Some(reason)` if the submission must be retried later.
+    pub(super) async fn submit(&self, context: &LaunchContext) -> Result<Option<String>, LaunchError> {
+        self.may_have_untracked_job.store(true, Ordering::Relaxed);
+        let result = self.scheduler.submit(context).await;
+        if result.as_ref().err().is_none_or(|error| error.kind == LaunchErrorKind::Permanent) {
+            self.may_have_untracked_job.store(false, Ordering::Relaxed);
         }
-        match submitted? {
-            Submitted::Accepted(job) => {
-                self.set_current(job, launching);
+        match result? {
+            SubmitOutcome::Accepted(job) => {
+                self.set_current_job(job, context);
                 Ok(None)
             }
-            Submitted::Deferred(reason) => Ok(Some(reason)),
+            SubmitOutcome::Deferred(reason) => Ok(Some(reason)),
         }
     }
 
-    /// Makes a job that is not known yet the current one, if it can still be used. Removes those that have ended.
-    async fn adopt(&self, launching: &Launching) -> Result<Recovered, LaunchError> {
-        let mut recovered = Recovered::Nothing;
-        for job in self.scheduler.jobs(launching).await? {
+    /// Makes the host's first usable job the current job, and cancels any duplicate or finished jobs.
+    async fn adopt_existing_job(&self, context: &LaunchContext) -> Result<RecoveredAllocation, LaunchError> {
+        let mut recovered = RecoveredAllocation::Absent;
+        for job in self.scheduler.list_jobs(context).await? {
             match (&job.state, recovered) {
-                (JobState::Ending(_), Recovered::Nothing) => recovered = Recovered::Ending,
-                (JobState::Ending(_), _) => {}
-                (JobState::Ended(_), _) | (_, Recovered::Pending | Recovered::Running) => {
-                    self.cancel(&job, launching).await;
+                (SchedulerJobState::Stopping(_), RecoveredAllocation::Absent) => {
+                    recovered = RecoveredAllocation::Stopping;
+                }
+                (SchedulerJobState::Stopping(_), _) => {}
+                (SchedulerJobState::Ended(_), _) | (_, RecoveredAllocation::Pending | RecoveredAllocation::Running) => {
+                    self.cancel(&job, context).await;
                 }
                 (state, _) => {
-                    let is_running = matches!(state, JobState::Running(_));
-                    recovered = if is_running { Recovered::Running } else { Recovered::Pending };
-                    self.set_current(job, launching);
+                    let is_running = matches!(state, SchedulerJobState::Running(_));
+                    recovered = if is_running { RecoveredAllocation::Running } else { RecoveredAllocation::Pending };
+                    self.set_current_job(job, context);
                 }
             }
         }
-        self.may_have_unknown.store(false, Ordering::Relaxed);
+        self.may_have_untracked_job.store(false, Ordering::Relaxed);
         Ok(recovered)
     }
 
-    /// Queries the state of a job.
-    async fn refresh(&self, last: Job, launching: &Launching) -> Result<JobState, LaunchError> {
-        let jobs = self.scheduler.jobs(launching).await?;
-        let is_only = jobs.iter().all(|job| job.id == last.id || job.state.has_ended());
-        let mut job = jobs.into_iter().find(|job| job.id == last.id).unwrap_or_else(|| {
-            let reason = match &last.state {
-                JobState::Ending(reason) | JobState::Ended(reason) => reason.clone(),
-                _ => format!("the allocation ({}) no longer exists", last.id),
+    /// Queries the scheduler for the latest state of a job, and updates `current_job`.
+    async fn refresh(
+        &self,
+        last_seen: SchedulerJob,
+        context: &LaunchContext,
+    ) -> Result<SchedulerJobState, LaunchError> {
+        let jobs = self.scheduler.list_jobs(context).await?;
+        let is_sole_allocation = jobs.iter().all(|job| job.id == last_seen.id || job.state.has_ended());
+        let mut job = jobs.into_iter().find(|job| job.id == last_seen.id).unwrap_or_else(|| {
+            let reason = match &last_seen.state {
+                SchedulerJobState::Stopping(reason) | SchedulerJobState::Ended(reason) => reason.clone(),
+                _ => format!("the allocation ({}) no longer exists", last_seen.id),
             };
-            Job { state: JobState::Ended(reason), cancel: None, ..last }
+            SchedulerJob { state: SchedulerJobState::Ended(reason), cancel_command: None, ..last_seen }
         });
-        if let JobState::Running(terms) = &mut job.state {
-            terms.is_only = is_only;
+        if let SchedulerJobState::Running(terms) = &mut job.state {
+            terms.is_sole_allocation = is_sole_allocation;
         }
-        self.set_current(job.clone(), launching);
+        self.set_current_job(job.clone(), context);
         Ok(job.state)
     }
 
-    async fn cancel(&self, job: &Job, launching: &Launching) -> bool {
-        let Some(command) = &job.cancel else { return true };
-        let cancelled = self.scheduler.site().run(launching, format!("{command} {}", job.id), "").await;
-        cancelled.is_ok_and(|output| output.is_success)
+    async fn cancel(&self, job: &SchedulerJob, context: &LaunchContext) -> bool {
+        let Some(command) = &job.cancel_command else { return true };
+        let result = self.scheduler.submit_host().run(context, format!("{command} {}", job.id), "").await;
+        result.is_ok_and(|output| output.is_success)
     }
 
-    /// Returns false if the jobs cannot be listed, or if some are still there after a timeout.
-    async fn wait_until_all_have_ended(&self, launching: &Launching) -> bool {
-        let polling = Polling::new(&|_| {});
-        let ended = async {
-            while !self.scheduler.jobs(launching).await?.iter().all(|job| job.state.has_ended()) {
-                polling.sleep().await;
+    /// Waits for all of the host's jobs to end. Returns `false` on timeout, or if the jobs cannot be listed.
+    async fn wait_for_all_jobs_to_end(&self, context: &LaunchContext) -> bool {
+        let poller = SchedulerPoller::new(&|_| {});
+        let all_ended = async {
+            while !self.scheduler.list_jobs(context).await?.iter().all(|job| job.state.has_ended()) {
+                poller.sleep().await;
             }
             Ok::<(), LaunchError>(())
         };
-        matches!(timeout(END_TIMEOUT, ended).await, Ok(Ok(())))
+        matches!(timeout(JOB_EXIT_TIMEOUT, all_ended).await, Ok(Ok(())))
     }
 
-    async fn wait_until_running(&self, launching: &Launching, on_pending: OnPending<'_>) -> Result<(), LaunchError> {
-        let mut polling = Polling::new(on_pending);
+    async fn wait_until_running(
+        &self,
+        context: &LaunchContext,
+        on_pending: PendingCallback<'_>,
+    ) -> Result<(), LaunchError> {
+        let mut poller = SchedulerPoller::new(on_pending);
         let mut has_submitted = false;
         let mut failing_since = None;
         let mut last_cause = String::new();
         loop {
-            if self.current().is_none() && self.may_have_unknown.load(Ordering::Relaxed) {
-                self.adopt(launching).await?;
+            if self.current_job().is_none() && self.may_have_untracked_job.load(Ordering::Relaxed) {
+                self.adopt_existing_job(context).await?;
             }
-            let Some(job) = self.current() else {
+            let Some(job) = self.current_job() else {
                 failing_since = None;
-                match self.submit(launching).await? {
-                    Some(reason) => polling.defer(reason).await,
-                    None => (polling, has_submitted) = (Polling::new(on_pending), true),
+                match self.submit(context).await? {
+                    Some(reason) => poller.back_off(reason).await,
+                    None => (poller, has_submitted) = (SchedulerPoller::new(on_pending), true),
                 }
                 continue;
             };
-            match self.refresh(job, launching).await {
-                Ok(JobState::Running(_)) => return Ok(()),
-                Ok(JobState::Pending(reason)) => reason.into_iter().for_each(|reason| polling.report(reason)),
-                Ok(JobState::Retrying { problem, cause, hint }) => {
+            match self.refresh(job, context).await {
+                Ok(SchedulerJobState::Running(_)) => return Ok(()),
+                Ok(SchedulerJobState::Pending(reason)) => reason.into_iter().for_each(|reason| poller.report(reason)),
+                Ok(SchedulerJobState::Retrying { message, cause, hint }) => {
                     last_cause = cause.map_or(last_cause, |cause| format!(": {cause}"));
-                    let limit = launching.ssh.start_timeout;
+                    let start_timeout = context.ssh.start_timeout;
                     let since = failing_since.get_or_insert_with(Instant::now);
-                    let Some(remaining) = limit.checked_sub(since.elapsed()) else {
-                        self.release(launching).await;
-                        let reason = format!("{problem} within {} s{last_cause}", limit.as_secs());
+                    let Some(remaining) = start_timeout.checked_sub(since.elapsed()) else {
+                        self.release(context).await;
+                        let reason = format!("{message} within {} s{last_cause}", start_timeout.as_secs());
                         return Err(LaunchError::new(reason, Some(hint.to_owned()), LaunchErrorKind::Rejected));
                     };
-                    polling.report(format!("{problem}; waiting up to {} s{last_cause}", limit.as_secs()));
-                    let _ = timeout(remaining, polling.sleep()).await;
+                    poller.report(format!("{message}; waiting up to {} s{last_cause}", start_timeout.as_secs()));
+                    let _ = timeout(remaining, poller.sleep()).await;
                     continue;
                 }
-                Ok(JobState::Stuck(error)) => {
-                    self.release(launching).await;
+                Ok(SchedulerJobState::Stuck(error)) => {
+                    self.release(context).await;
                     return Err(error);
                 }
-                Ok(JobState::Ending(reason) | JobState::Ended(reason)) => {
-                    self.release(launching).await;
-                    self.forget_current();
+                Ok(SchedulerJobState::Stopping(reason) | SchedulerJobState::Ended(reason)) => {
+                    self.release(context).await;
+                    self.forget_current_job();
                     if has_submitted {
                         return Err(LaunchError::new(reason, None, LaunchErrorKind::Transient));
                     }
                 }
                 Err(error) if error.kind == LaunchErrorKind::Permanent => return Err(error),
-                // The request keeps its position in the queue meanwhile.
-                Err(error) => polling.report(format!("cannot query the pending request: {}", error.reason)),
+                // Keep polling after a temporary error, so that the job does not lose its position in the queue.
+                Err(error) => poller.report(format!("cannot query the pending request: {}", error.reason)),
             }
-            polling.sleep().await;
+            poller.sleep().await;
         }
     }
 
-    async fn open(&self, launching: &Launching) -> Result<Shell, LaunchError> {
-        if self.current().is_none() {
-            reserve_briefly(self, launching).await?;
+    async fn open_shell(&self, context: &LaunchContext) -> Result<HostShell, LaunchError> {
+        if self.current_job().is_none() {
+            reserve_briefly(self, context).await?;
         }
         let mut errors = Vec::new();
         for command in self
-            .current()
-            .filter(|job| matches!(job.state, JobState::Running(_)))
+            .current_job()
+            .filter(|job| matches!(job.state, SchedulerJobState::Running(_)))
             .into_iter()
-            .flat_map(|job| job.connect)
+            .flat_map(|job| job.connect_commands)
         {
-            let mut shell = self.scheduler.site().start(launching, command).await?;
-            if Lines::new(GREETING).next(&mut shell.reader).await.is_ok() {
+            let mut shell = self.scheduler.submit_host().spawn_shell(context, command).await?;
+            if MarkedLineReader::new(GREETING).next_line(&mut shell.reader).await.is_ok() {
                 return Ok(shell);
             }
             errors.extend(shell.stderr.wait_for_text().await.trim().lines().next_back().map(str::to_owned));
@@ -250,12 +266,14 @@ impl<S: Scheduler> Durable<S> {
     }
 }
 
-impl<S: Scheduler> Allocator for Durable<S> {
-    fn recover<'a>(&'a self, launching: &'a Launching) -> BoxFuture<'a, Result<Recovered, LaunchError>> {
-        self.may_have_unknown.store(true, Ordering::Relaxed);
+impl<S: ExternalScheduler> Allocator for DurableLauncher<S> {
+    fn recover<'a>(&'a self, context: &'a LaunchContext) -> BoxFuture<'a, Result<RecoveredAllocation, LaunchError>> {
+        self.may_have_untracked_job.store(true, Ordering::Relaxed);
         Box::pin(async {
-            Ok(match self.adopt(launching).await? {
-                Recovered::Ending if self.wait_until_all_have_ended(launching).await => Recovered::Nothing,
+            Ok(match self.adopt_existing_job(context).await? {
+                RecoveredAllocation::Stopping if self.wait_for_all_jobs_to_end(context).await => {
+                    RecoveredAllocation::Absent
+                }
                 recovered => recovered,
             })
         })
@@ -263,49 +281,49 @@ impl<S: Scheduler> Allocator for Durable<S> {
 
     fn reserve<'a>(
         &'a self,
-        launching: &'a Launching,
-        on_pending: OnPending<'a>,
+        context: &'a LaunchContext,
+        on_pending: PendingCallback<'a>,
     ) -> BoxFuture<'a, Result<(), LaunchError>> {
-        Box::pin(self.wait_until_running(launching, on_pending))
+        Box::pin(self.wait_until_running(context, on_pending))
     }
 
-    fn release<'a>(&'a self, launching: &'a Launching) -> BoxFuture<'a, bool> {
+    fn release<'a>(&'a self, context: &'a LaunchContext) -> BoxFuture<'a, bool> {
         Box::pin(async {
-            if self.current().is_none()
-                && self.may_have_unknown.load(Ordering::Relaxed)
-                && self.adopt(launching).await.is_err()
+            if self.current_job().is_none()
+                && self.may_have_untracked_job.load(Ordering::Relaxed)
+                && self.adopt_existing_job(context).await.is_err()
             {
                 return false;
             }
-            let Some(job) = self.current() else { return true };
-            let is_released = self.cancel(&job, launching).await;
+            let Some(job) = self.current_job() else { return true };
+            let is_released = self.cancel(&job, context).await;
             if is_released {
-                self.forget_current();
+                self.forget_current_job();
             }
             is_released
         })
     }
 
-    fn kill<'a>(&'a self, launching: &'a Launching) -> BoxFuture<'a, bool> {
-        self.may_have_unknown.store(true, Ordering::Relaxed);
-        Box::pin(async { self.release(launching).await && self.wait_until_all_have_ended(launching).await })
+    fn kill<'a>(&'a self, context: &'a LaunchContext) -> BoxFuture<'a, bool> {
+        self.may_have_untracked_job.store(true, Ordering::Relaxed);
+        Box::pin(async { self.release(context).await && self.wait_for_all_jobs_to_end(context).await })
     }
 
-    fn end_reason<'a>(&'a self, launching: &'a Launching) -> BoxFuture<'a, Option<String>> {
+    fn end_reason<'a>(&'a self, context: &'a LaunchContext) -> BoxFuture<'a, Option<String>> {
         Box::pin(async {
-            match self.refresh(self.current()?, launching).await {
-                Ok(JobState::Ended(reason)) => Some(reason),
+            match self.refresh(self.current_job()?, context).await {
+                Ok(SchedulerJobState::Ended(reason)) => Some(reason),
                 _ => None,
             }
         })
     }
 
-    fn held(&self) -> Option<String> {
-        self.current().filter(|job| job.cancel.is_some()).map(|job| job.id)
+    fn job_id_to_cancel(&self) -> Option<String> {
+        self.current_job().filter(|job| job.cancel_command.is_some()).map(|job| job.id)
     }
 
     fn hand_over(&self) {
-        self.forget_current();
+        self.forget_current_job();
     }
 
     fn is_durable(&self) -> bool {
@@ -313,23 +331,27 @@ impl<S: Scheduler> Allocator for Durable<S> {
     }
 
     fn terms(&self) -> Option<AllocationTerms> {
-        match self.current()?.state {
-            JobState::Running(terms) => Some(terms),
+        match self.current_job()?.state {
+            SchedulerJobState::Running(terms) => Some(terms),
             _ => None,
         }
     }
 }
 
-impl<S: Scheduler> Launcher for Durable<S> {
+impl<S: ExternalScheduler> Launcher for DurableLauncher<S> {
     fn allocator(&self) -> Option<&dyn Allocator> {
         Some(self)
     }
 
-    fn launch<'a>(&'a self, launching: &'a Launching, rendezvous: &'a str) -> BoxFuture<'a, Result<Link, LaunchError>> {
-        Box::pin(bootstrap::start_agent(self.open(launching), &self.requirements, launching, rendezvous))
+    fn launch<'a>(
+        &'a self,
+        context: &'a LaunchContext,
+        rendezvous: &'a str,
+    ) -> BoxFuture<'a, Result<AgentLink, LaunchError>> {
+        Box::pin(bootstrap::start_agent(self.open_shell(context), &self.settings, context, rendezvous))
     }
 
-    fn shell<'a>(&'a self, launching: &'a Launching) -> BoxFuture<'a, Result<Shell, LaunchError>> {
-        Box::pin(self.open(launching))
+    fn shell<'a>(&'a self, context: &'a LaunchContext) -> BoxFuture<'a, Result<HostShell, LaunchError>> {
+        Box::pin(self.open_shell(context))
     }
 }

@@ -1,14 +1,17 @@
-//! Hosts that a scheduler allocates.
+//! Launchers for hosts that an external scheduler allocates on demand.
 //!
-//! - This file: what the driver needs of such a host.
-//! - [`durable`]: the life of an allocation that outlives its connections, for any scheduler. [`placeholder`]: its scripts.
-//! - [`slurm`], [`kubernetes`]: the schedulers. [`site`]: where their commands run.
+//! This module defines [`Allocator`], through which the driver requests and releases such hosts.
+//!
+//! - [`durable`]: the scheduler-independent lifecycle of an allocation that outlives its connections.
+//! - [`placeholder`]: the shell scripts that keep such an allocation alive.
+//! - [`slurm`], [`kubernetes`]: the supported schedulers.
+//! - [`submit_host`]: runs a scheduler's commands locally or on a login node.
 
 mod durable;
 pub mod kubernetes;
 mod placeholder;
-mod site;
 mod slurm;
+mod submit_host;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -19,136 +22,149 @@ use titan_manager::Allocation;
 use titan_platform::sync::lock;
 use tokio::time::{Instant, timeout};
 
-use super::{BoxFuture, LaunchError, LaunchErrorKind, Launcher, Launching};
-use durable::Durable;
-use kubernetes::Kubernetes;
-use site::Site;
-use slurm::{Slurm, Srun};
+use super::{BoxFuture, LaunchContext, LaunchError, LaunchErrorKind, Launcher};
+use durable::DurableLauncher;
+use kubernetes::KubernetesScheduler;
+use slurm::{SlurmScheduler, SrunLauncher};
+use submit_host::SubmitHost;
 
-/// Time for which a command without tasks, such as `titan hosts`, waits for an allocation.
-const BRIEF_WAIT: Duration = Duration::from_secs(10);
+/// How long a command that runs no tasks, such as `titan hosts`, waits for an allocation.
+const BRIEF_RESERVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Receives the reason why a request is pending.
-pub type OnPending<'a> = &'a (dyn Fn(String) + Sync);
+/// A callback that receives the reason why an allocation request is pending.
+pub type PendingCallback<'a> = &'a (dyn Fn(String) + Sync);
 
 /// Requests and releases the allocation of one host.
 pub trait Allocator: Send + Sync {
-    /// Finds out what an earlier manager has left.
-    fn recover<'a>(&'a self, launching: &'a Launching) -> BoxFuture<'a, Result<Recovered, LaunchError>>;
+    /// Looks for an allocation that a previous manager requested for this host.
+    fn recover<'a>(&'a self, context: &'a LaunchContext) -> BoxFuture<'a, Result<RecoveredAllocation, LaunchError>>;
 
     /// Waits until the host has an allocation, and requests one if necessary.
     fn reserve<'a>(
         &'a self,
-        launching: &'a Launching,
-        on_pending: OnPending<'a>,
+        context: &'a LaunchContext,
+        on_pending: PendingCallback<'a>,
     ) -> BoxFuture<'a, Result<(), LaunchError>>;
 
-    /// Gives up the allocation or the request, without waiting for its end. Returns false if the scheduler was not reached.
-    fn release<'a>(&'a self, launching: &'a Launching) -> BoxFuture<'a, bool>;
+    /// Releases the allocation or withdraws the request, without waiting for the job to stop. Returns `false` if the
+    /// scheduler could not be reached.
+    fn release<'a>(&'a self, context: &'a LaunchContext) -> BoxFuture<'a, bool>;
 
-    /// Cancels all jobs of this host, whoever requested them. Returns true once none of their processes is left.
-    fn kill<'a>(&'a self, launching: &'a Launching) -> BoxFuture<'a, bool>;
+    /// Cancels all jobs of this host, including those of previous managers. Returns `true` once all their processes
+    /// have exited.
+    fn kill<'a>(&'a self, context: &'a LaunchContext) -> BoxFuture<'a, bool>;
 
-    /// Returns why the allocation has ended, if the scheduler confirms that none of its processes is left.
-    fn end_reason<'a>(&'a self, _launching: &'a Launching) -> BoxFuture<'a, Option<String>> {
+    /// Returns the reason why the allocation ended. Returns `None` until the scheduler confirms that all its processes
+    /// have exited.
+    fn end_reason<'a>(&'a self, _context: &'a LaunchContext) -> BoxFuture<'a, Option<String>> {
         Box::pin(async { None })
     }
 
-    /// Returns the ID of the job or pod that Titan holds, if it has to be cancelled.
-    fn held(&self) -> Option<String> {
+    /// Returns the ID of the current job or pod, if it still needs to be cancelled.
+    fn job_id_to_cancel(&self) -> Option<String> {
         None
     }
 
-    /// Leaves the allocation to the next manager.
+    /// Stops tracking the allocation without cancelling it, so that the next manager can adopt it.
     fn hand_over(&self) {}
 
-    /// True if the allocation and its agent outlive a connection.
+    /// Returns `true` if the allocation and its agent outlive a connection.
     fn is_durable(&self) -> bool;
 
+    /// Returns the limits and resources of the allocation, or `None` if it is not running.
     fn terms(&self) -> Option<AllocationTerms>;
 }
 
-/// What an earlier manager has left.
+/// The state of an allocation that a previous manager requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Recovered {
-    /// No job, and no process.
-    Nothing,
-    /// A job that is being stopped, and may still run tasks.
-    Ending,
+pub enum RecoveredAllocation {
+    /// There is no job, so none of the host's tasks can still be running.
+    Absent,
+    /// The job is being stopped, and may still be running tasks.
+    Stopping,
     Pending,
     Running,
 }
 
-/// What a scheduler has allocated on a host.
+/// The time limit and resources that a scheduler has granted on a host.
 #[derive(Debug, Clone)]
 pub struct AllocationTerms {
     /// When the time limit is reached.
-    pub end: Option<Instant>,
-    /// The time limit as the user wrote it.
-    pub time_limit: String,
+    pub expires_at: Option<Instant>,
+    /// Describes the time limit in messages, such as `-t 1h`.
+    pub time_limit_label: String,
     pub cores: Option<u32>,
     /// Memory that all tasks may use together.
     pub memory_bytes: Option<u64>,
     pub resources: BTreeMap<String, u32>,
-    /// False while an earlier allocation of the host may still run tasks.
-    pub is_only: bool,
+    /// `false` if a previous allocation of this host may still be running tasks.
+    pub is_sole_allocation: bool,
 }
 
 impl AllocationTerms {
-    /// Returns the time limit, counted from now.
-    pub fn allocation(&self) -> Allocation {
-        let left = self.end.map(|end| end.saturating_duration_since(Instant::now()));
-        Allocation { left, asked: self.time_limit.clone() }
+    /// Converts the time limit into the manager's representation, which is relative to the current time.
+    pub fn to_allocation(&self) -> Allocation {
+        let remaining_time = self.expires_at.map(|expires_at| expires_at.saturating_duration_since(Instant::now()));
+        Allocation { remaining_time, time_limit_label: self.time_limit_label.clone() }
     }
 }
 
-/// Returns the launcher of a host that belongs to a pool. `login` returns the launcher of its login node, if it has one.
-pub fn launcher_for(host: &Host, login: impl FnOnce(&Host) -> Arc<dyn Launcher>) -> Option<Arc<dyn Launcher>> {
+/// Returns the launcher for a host in a Slurm or Kubernetes pool, or `None` for any other host.
+///
+/// If the host has a login node, `login_launcher` is called to create the launcher for that node.
+pub fn launcher_for(host: &Host, login_launcher: impl FnOnce(&Host) -> Arc<dyn Launcher>) -> Option<Arc<dyn Launcher>> {
     let Reach::Slurm(node) = &host.reach else {
-        return host.pod().map(|pod| Arc::new(Durable::new(host, Kubernetes::new(host, pod))) as _);
+        return host.pod().map(|pod| Arc::new(DurableLauncher::new(host, KubernetesScheduler::new(host, pod))) as _);
     };
     Some(match host.login_node() {
-        Some(it) => Arc::new(Durable::new(host, Slurm::new(host, node, Site::login_node(&it, login(&it))))),
-        None => Arc::new(Srun::new(host, Slurm::new(host, node, Site::Local))),
+        Some(login_node) => Arc::new(DurableLauncher::new(
+            host,
+            SlurmScheduler::new(host, node, SubmitHost::login_node(&login_node, login_launcher(&login_node))),
+        )),
+        None => Arc::new(SrunLauncher::new(host, SlurmScheduler::new(host, node, SubmitHost::Local))),
     })
 }
 
-/// Reserves an allocation for a command that runs no tasks, and so does not wait in a queue.
-async fn reserve_briefly(allocator: &dyn Allocator, launching: &Launching) -> Result<(), LaunchError> {
+/// Reserves an allocation, waiting at most [`BRIEF_RESERVE_TIMEOUT`]. Used by commands that run no tasks and should not
+/// wait in a queue.
+async fn reserve_briefly(allocator: &dyn Allocator, context: &LaunchContext) -> Result<(), LaunchError> {
     let reason = Mutex::new("the scheduler has not started the allocation yet".to_owned());
-    let reserved = timeout(BRIEF_WAIT, allocator.reserve(launching, &|pending| *lock(&reason) = pending)).await;
-    reserved.unwrap_or_else(|_| Err(LaunchError::new(&*lock(&reason), None, LaunchErrorKind::Transient)))
+    let result =
+        timeout(BRIEF_RESERVE_TIMEOUT, allocator.reserve(context, &|new_reason| *lock(&reason) = new_reason)).await;
+    result.unwrap_or_else(|_| Err(LaunchError::new(&*lock(&reason), None, LaunchErrorKind::Transient)))
 }
 
-/// Paces the queries to a scheduler, and reports each new reason for a wait once.
-struct Polling<'a> {
+/// Rate-limits queries to a scheduler, and reports the pending reason whenever it changes.
+struct SchedulerPoller<'a> {
     started_at: Instant,
-    on_pending: OnPending<'a>,
-    reported: String,
+    on_pending: PendingCallback<'a>,
+    last_reason: String,
 }
 
-impl<'a> Polling<'a> {
+impl<'a> SchedulerPoller<'a> {
     const MIN_INTERVAL: Duration = Duration::from_millis(100);
     const MAX_INTERVAL: Duration = Duration::from_secs(15);
 
-    fn new(on_pending: OnPending<'a>) -> Self {
-        Self { started_at: Instant::now(), on_pending, reported: String::new() }
+    fn new(on_pending: PendingCallback<'a>) -> Self {
+        Self { started_at: Instant::now(), on_pending, last_reason: String::new() }
     }
 
-    /// The interval is a fraction of the time waited so far, and so is the delay that polling adds.
+    /// Sleeps until the next poll. The interval grows with the time waited so far, so polling adds only a proportional
+    /// delay.
     fn sleep(&self) -> tokio::time::Sleep {
         tokio::time::sleep((self.started_at.elapsed() / 4).clamp(Self::MIN_INTERVAL, Self::MAX_INTERVAL))
     }
 
-    /// Waits before a refused request is repeated, which costs the scheduler more than a query.
-    async fn defer(&mut self, reason: String) {
+    /// Reports `reason` and sleeps before a rejected request is resubmitted. The delay is longer than for a poll,
+    /// because a submission puts more load on the scheduler.
+    async fn back_off(&mut self, reason: String) {
         self.report(reason);
         tokio::time::sleep(self.started_at.elapsed().clamp(Duration::from_secs(1), 2 * Self::MAX_INTERVAL)).await;
     }
 
     fn report(&mut self, reason: String) {
-        if reason != self.reported {
-            self.reported.clone_from(&reason);
+        if reason != self.last_reason {
+            self.last_reason.clone_from(&reason);
             (self.on_pending)(reason);
         }
     }

@@ -1,27 +1,31 @@
 //! The shell scripts that let an allocation outlive its connections.
 //!
-//! The *placeholder* is the main process of a Slurm job or a pod. A *connector* enters the allocation from outside, through
-//! `srun` or `kubectl exec`, and has the placeholder start a shell for it. So the agent is a descendant of the placeholder: it
-//! has all of the job's resources, and Slurm does not kill it with the connector's step.
+//! The *placeholder* is the main process of a Slurm job or a pod. A *connector* enters the allocation through `srun` or
+//! `kubectl exec`, and asks the placeholder to start a shell. The agent is therefore a descendant of the placeholder:
+//! it can use all of the job's resources, and Slurm does not kill it when the connector's step exits.
 //!
-//! The placeholder reads requests from a FIFO, and exits when the FIFO has no writer left. The writers are a timer, the shells,
-//! and the agent's watcher. The watcher in turn stops the agent when the FIFO has no reader left.
+//! The placeholder reads requests from a FIFO, and exits when the last writer closes it. The writers are a timer, the
+//! shells and the agent's watcher process. Conversely, the watcher stops the agent when the placeholder closes the read
+//! end.
 
 use std::time::Duration;
 
 use titan_agent::serve::LIFELINE_VARIABLE;
 
-/// Starts the line with which a shell shows that it has reached the allocation.
+/// The marker of the line that a script prints once it is running inside the allocation.
 pub(super) const GREETING: &str = "titan-allocated";
 /// Minimum time for which a new allocation waits for its first connection.
-const MIN_FIRST_WAIT: Duration = Duration::from_secs(60);
-/// A container's root file system may be read-only.
+const MIN_FIRST_CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
+/// Candidate parent directories for the FIFOs. `/dev/shm` is the fallback for containers with a read-only root file
+/// system.
 const PARENTS: &str = "/tmp /dev/shm";
 
-/// Returns the placeholder. It exits when no agent is running and nobody has connected for a `lease`. `key` is a word of
-/// `sh` that identifies the allocation on its node.
-pub(super) fn placeholder(key: &str, lease: Duration) -> String {
-    let seconds = |time: Duration| time.as_millis().div_ceil(1_000);
+/// Returns the placeholder script, which exits when no agent is running and there has been no new connection for
+/// `lease`.
+///
+/// `key` identifies the allocation on its node, and is subject to shell expansion.
+pub(super) fn placeholder_script(key: &str, lease: Duration) -> String {
+    let seconds = |duration: Duration| duration.as_millis().div_ceil(1_000);
     format!(
         r#"#!/bin/sh
 for parent in {PARENTS}; do dir=$parent/titan-job-{key}; mkdir -m 700 "$dir" && break; dir=; done
@@ -39,13 +43,13 @@ timer=$!
 done <"$dir/requests"
 timer=
 "#,
-        first = seconds(lease.max(MIN_FIRST_WAIT)),
+        first = seconds(lease.max(MIN_FIRST_CONNECTION_TIMEOUT)),
         later = seconds(lease),
     )
 }
 
-/// Returns the connector. It prints the greeting, and then relays its streams to a shell.
-pub(super) fn connector(key: &str) -> String {
+/// Returns the connector script, which prints [`GREETING`] and then relays its stdio to a shell in the allocation.
+pub(super) fn connector_script(key: &str) -> String {
     format!(
         r#"waited=0
 until for parent in {PARENTS}; do dir=$parent/titan-job-{key}; [ ! -L "$dir" ] && [ -O "$dir" ] && [ -p "$dir/requests" ] && break; done; do
@@ -82,30 +86,31 @@ mod tests {
 
     use super::*;
 
-    fn start(script: &str) -> Child {
+    fn spawn_script(script: &str) -> Child {
         Command::new("sh").args(["-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap()
     }
 
-    /// Runs a line in the allocation, and returns the first line of its output.
-    fn run(key: &str, line: &str) -> String {
-        let mut connector = start(&connector(key));
+    /// Runs a command in the allocation and returns the first line of its output.
+    fn run_in_allocation(key: &str, command: &str) -> String {
+        let mut connector = spawn_script(&connector_script(key));
         let mut lines = BufReader::new(connector.stdout.take().unwrap()).lines().map(Result::unwrap);
         assert_eq!(lines.next().unwrap().trim(), GREETING);
-        writeln!(connector.stdin.take().unwrap(), "{line}").unwrap();
+        writeln!(connector.stdin.take().unwrap(), "{command}").unwrap();
         let output = lines.next().unwrap();
         assert!(connector.wait().unwrap().success());
         output
     }
 
     #[test]
-    fn the_placeholder_outlives_connections_and_exits_with_the_last_process_that_holds_it() {
+    fn placeholder_outlives_connections_until_last_process_exits() {
         let key = format!("test-{}", std::process::id());
-        let mut main = start(&format!("export MARK=inside\n{}", placeholder(&key, Duration::ZERO)));
-        let holder = run(&key, "sleep 1000 >/dev/null 2>&1 & echo $!");
-        assert_eq!(run(&key, "echo $MARK"), "inside");
-        assert_eq!(main.try_wait().unwrap(), None);
-        assert!(Command::new("sh").args(["-c", &format!("kill {holder}")]).status().unwrap().success());
-        assert!(main.wait().unwrap().success());
+        let mut placeholder =
+            spawn_script(&format!("export MARK=inside\n{}", placeholder_script(&key, Duration::ZERO)));
+        let holder_pid = run_in_allocation(&key, "sleep 1000 >/dev/null 2>&1 & echo $!");
+        assert_eq!(run_in_allocation(&key, "echo $MARK"), "inside");
+        assert_eq!(placeholder.try_wait().unwrap(), None);
+        assert!(Command::new("sh").args(["-c", &format!("kill {holder_pid}")]).status().unwrap().success());
+        assert!(placeholder.wait().unwrap().success());
         assert!(!std::path::Path::new(&format!("/tmp/titan-job-{key}")).exists());
     }
 }

@@ -1,9 +1,9 @@
 //! Runs any number of processes on a login node over one ssh session.
 //!
-//! sshd allows only ten sessions per connection, and each further login may ask for a second factor. So Titan starts its own
-//! executable there as a *gateway*, and multiplexes the processes' streams itself.
+//! sshd allows only ten sessions per connection, and each additional login may require a second factor. Titan therefore
+//! starts its own executable on the login node as a *gateway*, and multiplexes the streams of the processes itself.
 //!
-//! - This file: the client. [`server`]: the gateway process. [`mux`]: the protocol.
+//! This module is the client. [`server`] is the gateway process, and [`mux`] is the protocol between them.
 
 mod mux;
 mod server;
@@ -19,161 +19,166 @@ use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, duplex};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::prompt::Deadline;
-use super::{BoxFuture, LaunchError, Launcher, Launching, LinkGuard, Shell, StderrTail};
-use mux::{Control, Mux};
+use super::prompt::LaunchDeadline;
+use super::{BoxFuture, HostShell, LaunchContext, LaunchError, Launcher, LinkGuard, StderrTail};
+use mux::{Mux, ProcessMessage};
 pub use server::main;
 
-/// The name argument that makes the agent's executable a gateway. It has the form of a rendezvous name.
-pub const NAME: &str = "000000000000000000000002";
+/// The argument that makes the executable run as a gateway. It has the format of an agent's rendezvous name (24 hex
+/// digits), because it is passed in the same position.
+pub const MODE_ARG: &str = "000000000000000000000002";
 const BUFFER_BYTES: usize = 256 << 10;
-/// Time for which a failed login also answers the other hosts behind that login node.
-const FAILURE_LIFETIME: Duration = Duration::from_secs(1);
+/// How long a failed login is cached, so that the other hosts behind the same login node do not repeat it.
+const FAILURE_CACHE_TTL: Duration = Duration::from_secs(1);
 
-type Attempt = Result<Arc<Gateway>, (LaunchError, Instant)>;
+type ConnectResult = Result<Arc<GatewayClient>, (LaunchError, Instant)>;
 
-/// The connections to login nodes, by destination.
+/// The connections to the gateways on login nodes, keyed by ssh destination.
 #[derive(Default)]
-pub struct Gateways(Mutex<HashMap<String, Arc<tokio::sync::Mutex<Option<Attempt>>>>>);
+pub struct GatewayPool(Mutex<HashMap<String, Arc<tokio::sync::Mutex<Option<ConnectResult>>>>>);
 
-impl Gateways {
-    /// Returns the connection to a login node, and logs in if there is none.
+impl GatewayPool {
+    /// Returns the open connection to a login node, or establishes a new one.
     pub(super) async fn connect(
         &self,
         destination: &str,
-        login: &dyn Launcher,
-        launching: &Launching,
-    ) -> Result<Arc<Gateway>, LaunchError> {
+        login_launcher: &dyn Launcher,
+        context: &LaunchContext,
+    ) -> Result<Arc<GatewayClient>, LaunchError> {
         let slot = Arc::clone(lock(&self.0).entry(destination.to_owned()).or_default());
         let mut slot = slot.lock().await;
         match &*slot {
             Some(Ok(gateway)) if !gateway.mux.is_closed() => return Ok(Arc::clone(gateway)),
-            Some(Err((error, at))) if at.elapsed() < FAILURE_LIFETIME => return Err(error.clone()),
+            Some(Err((error, failed_at))) if failed_at.elapsed() < FAILURE_CACHE_TTL => return Err(error.clone()),
             _ => {}
         }
-        let limit = launching.ssh.start_timeout;
-        let link = Deadline::after(limit).run(login.launch(launching, NAME)).await;
-        let gateway = link.unwrap_or_else(|_| Err(LaunchError::too_slow(limit)));
-        let gateway = gateway.map(|link| Arc::new(Gateway::new(link.reader, link.writer, link.guard)));
+        let start_timeout = context.ssh.start_timeout;
+        let link = LaunchDeadline::after(start_timeout).run(login_launcher.launch(context, MODE_ARG)).await;
+        let gateway = link.unwrap_or_else(|_| Err(LaunchError::timed_out(start_timeout)));
+        let gateway = gateway.map(|link| Arc::new(GatewayClient::new(link.reader, link.writer, link.guard)));
         *slot = Some(gateway.clone().map_err(|error| (error, Instant::now())));
         gateway
     }
 }
 
-/// The exit of a process: its code, or `None` after a signal.
-type Exit = Option<Option<i32>>;
+/// The state of a process on the login node.
+///
+/// - `None`: no exit has been reported.
+/// - `Some(Some(code))`: the process has exited with `code`.
+/// - `Some(None)`: a signal has killed the process.
+type ProcessStatus = Option<Option<i32>>;
 
-/// A connection to a gateway. Dropping it stops all of its processes.
-pub(super) struct Gateway {
+/// A connection to a gateway. Dropping it stops all processes that were spawned through it.
+pub(super) struct GatewayClient {
     mux: Mux,
-    exits: Arc<Mutex<HashMap<u32, watch::Sender<Exit>>>>,
-    next_process: AtomicU32,
+    status_senders: Arc<Mutex<HashMap<u32, watch::Sender<ProcessStatus>>>>,
+    next_process_id: AtomicU32,
     _connection: JoinSet<()>,
 }
 
-impl Gateway {
+impl GatewayClient {
     fn new(
         reader: impl AsyncRead + Send + Unpin + 'static,
         writer: impl AsyncWrite + Send + Unpin + 'static,
         guard: impl Send + 'static,
     ) -> Self {
-        let (mux, outbox) = Mux::new();
+        let (mux, frame_queue) = Mux::new();
         let mut connection = JoinSet::new();
-        let exits: Arc<Mutex<HashMap<u32, watch::Sender<Exit>>>> = Arc::default();
-        let running = mux.clone();
-        let waiting = Arc::clone(&exits);
+        let status_senders: Arc<Mutex<HashMap<u32, watch::Sender<ProcessStatus>>>> = Arc::default();
+        let task_mux = mux.clone();
+        let task_senders = Arc::clone(&status_senders);
         connection.spawn(boxed(async move {
-            let on_control = |control| {
-                if let Control::Exited { process, code } = control {
-                    running.forget(process);
-                    lock(&waiting).remove(&process).inspect(|exit| _ = exit.send(Some(code)));
+            let on_message = |message| {
+                if let ProcessMessage::Exited { process_id, code } = message {
+                    task_mux.close_streams(process_id);
+                    lock(&task_senders).remove(&process_id).inspect(|sender| _ = sender.send(Some(code)));
                 }
             };
-            let error = running.run(outbox, reader, writer, on_control).await;
+            let error = task_mux.run(frame_queue, reader, writer, on_message).await;
             tracing::info!(%error, "lost the connection to a login node");
-            lock(&waiting).clear();
+            lock(&task_senders).clear();
             drop(guard);
         }));
-        Self { mux, exits, next_process: AtomicU32::new(0), _connection: connection }
+        Self { mux, status_senders, next_process_id: AtomicU32::new(0), _connection: connection }
     }
 
-    /// Runs a script of `sh`. If the connection is lost, its streams end.
-    pub(super) async fn start(self: &Arc<Self>, script: String) -> Process {
-        let id = self.next_process.fetch_add(1, Ordering::Relaxed);
-        let (exited, exit) = watch::channel(None);
+    /// Spawns a shell script on the login node. If the connection is lost, the process's streams reach EOF.
+    pub(super) async fn spawn(self: &Arc<Self>, script: String) -> GatewayProcess {
+        let id = self.next_process_id.fetch_add(1, Ordering::Relaxed);
+        let (status_tx, status_rx) = watch::channel(None);
         let [(stdin, to_stdin), (stdout, from_stdout), (stderr, from_stderr)] = [(); 3].map(|()| duplex(BUFFER_BYTES));
-        let guard = ProcessGuard { gateway: Arc::clone(self), id, exit };
-        lock(&self.exits).insert(id, exited);
-        tokio::spawn(boxed(self.mux.download((id, 1), from_stdout)));
-        tokio::spawn(boxed(self.mux.download((id, 2), from_stderr)));
-        let upload = self.mux.upload((id, 0), to_stdin);
-        self.mux.send(Control::Start { process: id, script }).await;
-        tokio::spawn(boxed(upload));
+        let guard = GatewayProcessGuard { gateway: Arc::clone(self), id, status_rx };
+        lock(&self.status_senders).insert(id, status_tx);
+        tokio::spawn(boxed(self.mux.receive_stream((id, 1), from_stdout)));
+        tokio::spawn(boxed(self.mux.receive_stream((id, 2), from_stderr)));
+        let send_stdin = self.mux.send_stream((id, 0), to_stdin);
+        self.mux.send(ProcessMessage::Start { process_id: id, script }).await;
+        tokio::spawn(boxed(send_stdin));
         if self.mux.is_closed() {
-            guard.forget();
+            guard.unregister();
         }
-        Process { stdin, stdout, stderr, guard }
+        GatewayProcess { stdin, stdout, stderr, guard }
     }
 }
 
 /// A process on the login node.
-pub(super) struct Process {
+pub(super) struct GatewayProcess {
     pub(super) stdin: DuplexStream,
     pub(super) stdout: DuplexStream,
     pub(super) stderr: DuplexStream,
-    pub(super) guard: ProcessGuard,
+    pub(super) guard: GatewayProcessGuard,
 }
 
-impl From<Process> for Shell {
-    fn from(Process { stdin, stdout, stderr, guard }: Process) -> Self {
+impl From<GatewayProcess> for HostShell {
+    fn from(GatewayProcess { stdin, stdout, stderr, guard }: GatewayProcess) -> Self {
         Self {
             reader: Box::new(stdout),
             writer: Box::new(stdin),
-            stderr: StderrTail::read(stderr),
+            stderr: StderrTail::capture(stderr),
             guard: Box::new(guard),
-            sent: BTreeMap::new(),
-            login: Duration::ZERO,
-            begun: Instant::now(),
-            permit: None,
-            login_by_ssh: None,
-            command: None,
+            forwarded_env: BTreeMap::new(),
+            login_time: Duration::ZERO,
+            started_at: Instant::now(),
+            login_permit: None,
+            ssh_login: None,
+            host_command: None,
         }
     }
 }
 
-/// Stops its process when it is dropped.
-pub(super) struct ProcessGuard {
-    gateway: Arc<Gateway>,
+/// Stops a process on the login node when dropped.
+pub(super) struct GatewayProcessGuard {
+    gateway: Arc<GatewayClient>,
     id: u32,
-    exit: watch::Receiver<Exit>,
+    status_rx: watch::Receiver<ProcessStatus>,
 }
 
-impl ProcessGuard {
-    /// Waits for the exit. Returns `None` if the connection is lost first.
-    pub(super) async fn wait(&mut self) -> Exit {
-        *self.exit.wait_for(Option::is_some).await.ok()?
+impl GatewayProcessGuard {
+    /// Waits for the process to exit. Returns `None` if the connection is lost first.
+    pub(super) async fn wait(&mut self) -> ProcessStatus {
+        *self.status_rx.wait_for(Option::is_some).await.ok()?
     }
 
-    fn forget(&self) {
-        self.gateway.mux.forget(self.id);
-        lock(&self.gateway.exits).remove(&self.id);
+    fn unregister(&self) {
+        self.gateway.mux.close_streams(self.id);
+        lock(&self.gateway.status_senders).remove(&self.id);
     }
 }
 
-impl LinkGuard for ProcessGuard {
+impl LinkGuard for GatewayProcessGuard {
     fn closed(&mut self) -> BoxFuture<'_, bool> {
         Box::pin(async { self.wait().await.flatten().is_some() })
     }
 }
 
-impl Drop for ProcessGuard {
+impl Drop for GatewayProcessGuard {
     fn drop(&mut self) {
-        self.forget();
+        self.unregister();
         let mux = self.gateway.mux.clone();
-        let process = self.id;
-        // Without a runtime, the connection is closed as well.
+        let process_id = self.id;
+        // If there is no runtime, the connection is closed too, which also stops the process.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            runtime.spawn(boxed(async move { mux.send(Control::Stop { process }).await }));
+            runtime.spawn(boxed(async move { mux.send(ProcessMessage::Stop { process_id }).await }));
         }
     }
 }
@@ -185,55 +190,61 @@ mod tests {
 
     use super::*;
 
-    fn connected() -> (Arc<Gateway>, JoinHandle<()>) {
+    fn connect_in_memory() -> (Arc<GatewayClient>, JoinHandle<()>) {
         let (client, server) = duplex(4 << 10);
         let (reader, writer) = split(client);
         let (from_client, to_client) = split(server);
-        (Arc::new(Gateway::new(reader, writer, ())), tokio::spawn(server::serve(from_client, to_client)))
+        (Arc::new(GatewayClient::new(reader, writer, ())), tokio::spawn(server::serve(from_client, to_client)))
     }
 
-    async fn text(stream: &mut DuplexStream) -> String {
+    async fn read_to_string(stream: &mut DuplexStream) -> String {
         let mut text = String::new();
         stream.read_to_string(&mut text).await.unwrap();
         text
     }
 
     #[tokio::test]
-    async fn a_process_has_its_three_streams_and_its_exit_code() {
-        let (gateway, _server) = connected();
-        let mut process = gateway.start("cat; echo done >&2; exit 3".to_owned()).await;
+    async fn relays_stdio_and_exit_code() {
+        let (gateway, _server) = connect_in_memory();
+        let mut process = gateway.spawn("cat; echo done >&2; exit 3".to_owned()).await;
         process.stdin.write_all(b"input").await.unwrap();
         drop(process.stdin);
         assert_eq!(
-            (text(&mut process.stdout).await, text(&mut process.stderr).await),
+            (read_to_string(&mut process.stdout).await, read_to_string(&mut process.stderr).await),
             ("input".into(), "done\n".into())
         );
         assert_eq!(process.guard.wait().await, Some(Some(3)));
     }
 
     #[tokio::test]
-    async fn output_that_nobody_reads_delays_no_other_process() {
-        let (gateway, _server) = connected();
-        let _unread = gateway.start("exec cat /dev/zero".to_owned()).await;
-        let mut process = gateway.start("head -c 9000000 /dev/zero".to_owned()).await;
-        assert_eq!(text(&mut process.stdout).await.len(), 9_000_000);
+    async fn unread_output_does_not_block_other_processes() {
+        let (gateway, _server) = connect_in_memory();
+        let _unread = gateway.spawn("exec cat /dev/zero".to_owned()).await;
+        let mut process = gateway.spawn("head -c 9000000 /dev/zero".to_owned()).await;
+        assert_eq!(read_to_string(&mut process.stdout).await.len(), 9_000_000);
     }
 
     #[tokio::test]
-    async fn a_lost_connection_ends_the_streams_of_running_and_of_new_processes() {
-        let (gateway, server) = connected();
-        let mut running = gateway.start("echo; exec cat".to_owned()).await;
-        running.stdout.read_u8().await.unwrap();
+    async fn lost_connection_closes_streams_of_running_and_new_processes() {
+        let (gateway, server) = connect_in_memory();
+        let mut running_process = gateway.spawn("echo; exec cat".to_owned()).await;
+        running_process.stdout.read_u8().await.unwrap();
         server.abort();
-        assert_eq!((text(&mut running.stdout).await, running.guard.wait().await), (String::new(), None));
-        let mut late = gateway.start("echo late".to_owned()).await;
-        assert_eq!((text(&mut late.stdout).await, late.guard.wait().await), (String::new(), None));
+        assert_eq!(
+            (read_to_string(&mut running_process.stdout).await, running_process.guard.wait().await),
+            (String::new(), None)
+        );
+        let mut late_process = gateway.spawn("echo late".to_owned()).await;
+        assert_eq!(
+            (read_to_string(&mut late_process.stdout).await, late_process.guard.wait().await),
+            (String::new(), None)
+        );
     }
 
     #[tokio::test]
-    async fn the_gateway_stops_its_processes_when_the_client_is_gone() {
-        let (gateway, server) = connected();
-        let mut process = gateway.start("echo $$; exec sleep 1000".to_owned()).await;
+    async fn server_stops_processes_when_client_disconnects() {
+        let (gateway, server) = connect_in_memory();
+        let mut process = gateway.spawn("echo $$; exec sleep 1000".to_owned()).await;
         let mut line = [0; 16];
         let length = process.stdout.read(&mut line).await.unwrap();
         let pid = rustix::process::Pid::from_raw(String::from_utf8_lossy(&line[..length]).trim().parse().unwrap());

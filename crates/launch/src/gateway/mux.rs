@@ -1,5 +1,5 @@
-//! Carries the streams of several processes over one connection. Each stream has its own flow control, so a process that
-//! does not read delays no other.
+//! Multiplexes the stdio streams of several processes over one connection. Each stream has its own credit-based flow
+//! control, so a slow reader does not block the other streams.
 
 use std::collections::HashMap;
 use std::io;
@@ -13,127 +13,128 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
 
-/// Maximum number of a stream's bytes that the receiver has not passed on yet.
+/// The flow control window: the maximum number of bytes of one stream that have been sent but not yet consumed.
 const WINDOW_BYTES: usize = 2 << 20;
 const CHUNK_BYTES: usize = 64 << 10;
 const MAX_FRAME_BYTES: u32 = 1 << 20;
 const MAX_QUEUED_FRAMES: usize = 16;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
-/// Number of keepalive intervals without a byte after which the peer counts as gone.
+/// The number of consecutive keepalive intervals without data after which the connection times out.
 const MAX_SILENT_INTERVALS: u32 = 5;
 
-/// A process, and the number of its stdin, stdout or stderr.
+/// A process ID and a file descriptor: 0 for stdin, 1 for stdout or 2 for stderr.
 pub(super) type StreamId = (u32, u8);
 
 #[derive(Debug, Serialize, Deserialize)]
-enum Frame {
+enum MuxFrame {
     Data(StreamId, bytes::Bytes),
-    /// The receiver has passed this many bytes on.
+    /// The receiver has consumed this many bytes, so the sender may send as many more.
     Credit(StreamId, u32),
     Close(StreamId),
     Keepalive,
-    Control(Control),
+    Control(ProcessMessage),
 }
 
-/// A message about a process.
+/// A message that starts or stops a process, or reports its exit.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Control {
+pub(super) enum ProcessMessage {
     Start {
-        process: u32,
+        process_id: u32,
         script: String,
     },
     Stop {
-        process: u32,
+        process_id: u32,
     },
-    /// `code` is `None` after a signal.
+    /// `code` is `None` if a signal killed the process.
     Exited {
-        process: u32,
+        process_id: u32,
         code: Option<i32>,
     },
 }
 
-/// One end of the connection.
+/// One end of a multiplexed connection.
 #[derive(Clone)]
 pub(super) struct Mux {
-    frames: mpsc::Sender<Frame>,
-    streams: Arc<Mutex<HashMap<StreamId, Stream>>>,
+    frames: mpsc::Sender<MuxFrame>,
+    streams: Arc<Mutex<HashMap<StreamId, MuxStream>>>,
 }
 
-enum Stream {
+enum MuxStream {
     Outgoing {
         credit: Arc<Semaphore>,
     },
-    /// Each chunk holds its share of `window` until it is passed on.
+    /// Each chunk holds permits from `window` until it has been written to the sink.
     Incoming {
         chunks: mpsc::UnboundedSender<bytes::Bytes>,
         window: Arc<Semaphore>,
     },
 }
 
-/// The frames that wait to be written.
-pub(super) struct Outbox(mpsc::Receiver<Frame>);
+/// The queue of outgoing frames.
+pub(super) struct FrameQueue(mpsc::Receiver<MuxFrame>);
 
 impl Mux {
-    pub(super) fn new() -> (Self, Outbox) {
-        let (frames, outbox) = mpsc::channel(MAX_QUEUED_FRAMES);
-        (Self { frames, streams: Arc::default() }, Outbox(outbox))
+    pub(super) fn new() -> (Self, FrameQueue) {
+        let (frames, frame_queue) = mpsc::channel(MAX_QUEUED_FRAMES);
+        (Self { frames, streams: Arc::default() }, FrameQueue(frame_queue))
     }
 
     pub(super) fn is_closed(&self) -> bool {
         self.frames.is_closed()
     }
 
-    /// Does nothing if the connection is closed.
-    pub(super) async fn send(&self, control: Control) {
-        let _ = self.frames.send(Frame::Control(control)).await;
+    /// Sends `message` to the peer, or discards it if the connection is closed.
+    pub(super) async fn send(&self, message: ProcessMessage) {
+        let _ = self.frames.send(MuxFrame::Control(message)).await;
     }
 
-    /// Opens a stream to the peer. The future sends all of `source`.
-    pub(super) fn upload<R: AsyncRead + Unpin>(
+    /// Opens an outgoing stream. The returned future copies `source` to the peer until EOF.
+    pub(super) fn send_stream<R: AsyncRead + Unpin>(
         &self,
         id: StreamId,
         mut source: R,
     ) -> impl Future<Output = ()> + use<R> {
         let credit = Arc::new(Semaphore::new(WINDOW_BYTES));
         let frames = self.frames.clone();
-        lock(&self.streams).insert(id, Stream::Outgoing { credit: Arc::clone(&credit) });
+        lock(&self.streams).insert(id, MuxStream::Outgoing { credit: Arc::clone(&credit) });
         async move {
             let mut buffer = vec![0; CHUNK_BYTES];
             while let Ok(length @ 1..) = source.read(&mut buffer).await {
                 let Ok(permit) = credit.acquire_many(length as u32).await else { return };
                 permit.forget();
-                if frames.send(Frame::Data(id, bytes::Bytes::copy_from_slice(&buffer[..length]))).await.is_err() {
+                if frames.send(MuxFrame::Data(id, bytes::Bytes::copy_from_slice(&buffer[..length]))).await.is_err() {
                     return;
                 }
             }
-            let _ = frames.send(Frame::Close(id)).await;
+            let _ = frames.send(MuxFrame::Close(id)).await;
         }
     }
 
-    /// Opens a stream from the peer. The future writes all of it to `sink`, or discards it once `sink` fails.
-    pub(super) fn download<W: AsyncWrite + Unpin>(
+    /// Opens an incoming stream. The returned future copies it to `sink`, discarding any data that `sink` fails to
+    /// accept.
+    pub(super) fn receive_stream<W: AsyncWrite + Unpin>(
         &self,
         id: StreamId,
         mut sink: W,
     ) -> impl Future<Output = ()> + use<W> {
-        let (chunks, mut received) = mpsc::unbounded_channel();
+        let (chunks, mut chunk_rx) = mpsc::unbounded_channel();
         let frames = self.frames.clone();
         let window = Arc::new(Semaphore::new(WINDOW_BYTES));
-        lock(&self.streams).insert(id, Stream::Incoming { chunks, window: Arc::clone(&window) });
+        lock(&self.streams).insert(id, MuxStream::Incoming { chunks, window: Arc::clone(&window) });
         async move {
-            while let Some(chunk) = received.recv().await {
+            while let Some(chunk) = chunk_rx.recv().await {
                 let _ = sink.write_all(&chunk).await;
                 window.add_permits(chunk.len());
-                let _ = frames.send(Frame::Credit(id, chunk.len() as u32)).await;
+                let _ = frames.send(MuxFrame::Credit(id, chunk.len() as u32)).await;
             }
         }
     }
 
     /// Closes the streams of a process.
-    pub(super) fn forget(&self, process: u32) {
+    pub(super) fn close_streams(&self, process_id: u32) {
         let mut streams = lock(&self.streams);
-        for number in 0..3 {
-            if let Some(Stream::Outgoing { credit }) = streams.remove(&(process, number)) {
+        for fd in 0..3 {
+            if let Some(MuxStream::Outgoing { credit }) = streams.remove(&(process_id, fd)) {
                 credit.close();
             }
         }
@@ -142,55 +143,62 @@ impl Mux {
     /// Exchanges frames until the connection fails, then closes all streams.
     pub(super) async fn run(
         &self,
-        outbox: Outbox,
+        frame_queue: FrameQueue,
         reader: impl AsyncRead + Unpin,
         writer: impl AsyncWrite + Unpin,
-        on_control: impl FnMut(Control),
+        on_message: impl FnMut(ProcessMessage),
     ) -> io::Error {
         let error = tokio::select! {
-            Err(error) = self.receive(BufReader::new(reader), on_control) => error,
-            Err(error) = write_frames(outbox, writer) => error,
+            Err(error) = self.read_frames(BufReader::new(reader), on_message) => error,
+            Err(error) = write_frames(frame_queue, writer) => error,
         };
-        let processes: Vec<u32> = lock(&self.streams).keys().map(|(process, _)| *process).collect();
-        processes.into_iter().for_each(|process| self.forget(process));
+        let process_ids: Vec<u32> = lock(&self.streams).keys().map(|(process_id, _)| *process_id).collect();
+        process_ids.into_iter().for_each(|process_id| self.close_streams(process_id));
         error
     }
 
-    async fn receive(&self, mut reader: impl AsyncRead + Unpin, mut on_control: impl FnMut(Control)) -> io::Result<()> {
-        let invalid = || io::Error::new(io::ErrorKind::InvalidData, "invalid gateway message");
+    async fn read_frames(
+        &self,
+        mut reader: impl AsyncRead + Unpin,
+        mut on_message: impl FnMut(ProcessMessage),
+    ) -> io::Result<()> {
+        let invalid_data = || io::Error::new(io::ErrorKind::InvalidData, "invalid gateway message");
         loop {
             let mut prefix = [0; 4];
             read_exact(&mut reader, &mut prefix).await?;
             let length = Some(u32::from_le_bytes(prefix)).filter(|length| *length <= MAX_FRAME_BYTES);
-            let mut body = vec![0; length.ok_or_else(invalid)? as usize];
+            let mut body = vec![0; length.ok_or_else(invalid_data)? as usize];
             read_exact(&mut reader, &mut body).await?;
-            match codec::decode(&body).map_err(|_| invalid())? {
-                Frame::Data(id, chunk) => {
-                    if let Some(Stream::Incoming { chunks, window }) = lock(&self.streams).get(&id) {
-                        window.try_acquire_many(chunk.len().max(1) as u32).map_err(|_| invalid())?.forget();
+            match codec::decode(&body).map_err(|_| invalid_data())? {
+                MuxFrame::Data(id, chunk) => {
+                    if let Some(MuxStream::Incoming { chunks, window }) = lock(&self.streams).get(&id) {
+                        window.try_acquire_many(chunk.len().max(1) as u32).map_err(|_| invalid_data())?.forget();
                         let _ = chunks.send(chunk);
                     }
                 }
-                Frame::Credit(id, bytes) => {
-                    if let Some(Stream::Outgoing { credit }) = lock(&self.streams).get(&id) {
+                MuxFrame::Credit(id, bytes) => {
+                    if let Some(MuxStream::Outgoing { credit }) = lock(&self.streams).get(&id) {
                         credit.add_permits((bytes as usize).min(WINDOW_BYTES - credit.available_permits()));
                     }
                 }
-                Frame::Close(id) => drop(lock(&self.streams).remove(&id)),
-                Frame::Keepalive => {}
-                Frame::Control(control) => on_control(control),
+                MuxFrame::Close(id) => drop(lock(&self.streams).remove(&id)),
+                MuxFrame::Keepalive => {}
+                MuxFrame::Control(message) => on_message(message),
             }
         }
     }
 }
 
-/// Counts silence in intervals, so that a process that was suspended does not blame its peer.
+/// Fills `buffer`, or fails if the peer is silent for too long.
+///
+/// The timeout is counted in intervals rather than elapsed time, so that it does not fire just because this process was
+/// suspended.
 async fn read_exact(reader: &mut (impl AsyncRead + Unpin), mut buffer: &mut [u8]) -> io::Result<()> {
     let mut silent_intervals = 0;
     while !buffer.is_empty() {
         match timeout(KEEPALIVE_INTERVAL, reader.read(buffer)).await {
             Ok(Ok(0)) => return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the connection was closed")),
-            Ok(read) => (buffer, silent_intervals) = (&mut buffer[read?..], 0),
+            Ok(result) => (buffer, silent_intervals) = (&mut buffer[result?..], 0),
             Err(_) if silent_intervals < MAX_SILENT_INTERVALS => silent_intervals += 1,
             Err(_) => return Err(io::Error::new(io::ErrorKind::TimedOut, "the connection timed out")),
         }
@@ -198,9 +206,9 @@ async fn read_exact(reader: &mut (impl AsyncRead + Unpin), mut buffer: &mut [u8]
     Ok(())
 }
 
-async fn write_frames(Outbox(mut frames): Outbox, mut writer: impl AsyncWrite + Unpin) -> io::Result<()> {
+async fn write_frames(FrameQueue(mut frames): FrameQueue, mut writer: impl AsyncWrite + Unpin) -> io::Result<()> {
     loop {
-        let frame = timeout(KEEPALIVE_INTERVAL, frames.recv()).await.ok().flatten().unwrap_or(Frame::Keepalive);
+        let frame = timeout(KEEPALIVE_INTERVAL, frames.recv()).await.ok().flatten().unwrap_or(MuxFrame::Keepalive);
         let body = codec::encode(&frame).map_err(io::Error::other)?;
         writer.write_all(&[&(body.len() as u32).to_le_bytes()[..], &body].concat()).await?;
         writer.flush().await?;
@@ -213,17 +221,17 @@ mod fuzz {
 
     use super::*;
 
-    /// A frame that is announced, its decoded form, and the window of the open stream.
-    const BOUND_BYTES: usize = 2 * MAX_FRAME_BYTES as usize + WINDOW_BYTES;
+    /// Allows for a maximum-size frame, its decoded copy, and the window of the incoming stream.
+    const MEMORY_LIMIT_BYTES: usize = 2 * MAX_FRAME_BYTES as usize + WINDOW_BYTES;
 
-    fn frames() -> Vec<u8> {
+    fn arbitrary_frames() -> Vec<u8> {
         let mut bytes = Vec::new();
         for _ in 0..draw::below(8) {
             let id = (0, draw::pick(&[0, 1]));
             let frame = match draw::below(4) {
-                0 => Frame::Data(id, draw::bytes(100).into()),
-                1 => Frame::Credit(id, draw::number() as u32),
-                2 => Frame::Close(id),
+                0 => MuxFrame::Data(id, draw::bytes(100).into()),
+                1 => MuxFrame::Credit(id, draw::number() as u32),
+                2 => MuxFrame::Close(id),
                 _ => arbitrary::value(),
             };
             let body = codec::encode(&frame).unwrap();
@@ -237,14 +245,15 @@ mod fuzz {
     fn gateway_frames() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         check!(|| {
-            let bytes = frames();
-            with_memory_limit(BOUND_BYTES + 64 * bytes.len(), || {
-                let ((mux, outbox), mut received) = (Mux::new(), Vec::new());
-                let (upload, download) =
-                    (mux.upload((0, 0), tokio::io::repeat(0)), mux.download((0, 1), &mut received));
-                // Both streams must end with the connection.
+            let bytes = arbitrary_frames();
+            with_memory_limit(MEMORY_LIMIT_BYTES + 64 * bytes.len(), || {
+                let (mux, frame_queue) = Mux::new();
+                let mut received = Vec::new();
+                let upload = mux.send_stream((0, 0), tokio::io::repeat(0));
+                let download = mux.receive_stream((0, 1), &mut received);
+                // Both streams must finish when the connection closes.
                 runtime.block_on(async {
-                    tokio::join!(mux.run(outbox, &bytes[..], tokio::io::sink(), drop), upload, download)
+                    tokio::join!(mux.run(frame_queue, &bytes[..], tokio::io::sink(), drop), upload, download)
                 });
                 assert!(received.len() <= bytes.len());
             });

@@ -1,4 +1,4 @@
-//! The gateway process on a login node.
+//! The gateway process, which runs on a login node and spawns processes for the client.
 
 use std::collections::HashMap;
 use std::os::fd::AsFd;
@@ -14,18 +14,18 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::mux::{Control, Mux};
+use super::mux::{Mux, ProcessMessage};
 
 /// Time between SIGTERM and SIGKILL.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
-/// The exit code with which a shell reports a command that it cannot run.
-const CANNOT_RUN: i32 = 126;
+/// The exit code that shells use for a command that cannot be executed.
+const EXIT_CANNOT_EXECUTE: i32 = 126;
 
 /// Runs the gateway on this process's stdin and stdout.
 pub fn main() -> ExitCode {
-    let served = tokio::runtime::Builder::new_current_thread().enable_all().build().and_then(|runtime| {
+    let result = tokio::runtime::Builder::new_current_thread().enable_all().build().and_then(|runtime| {
         runtime.block_on(async {
-            // Unchecked, because ssh may give sockets instead of pipes.
+            // Skip the check that the descriptors are pipes, because sshd may provide sockets instead.
             let stdin = std::io::stdin().as_fd().try_clone_to_owned()?;
             let stdout = std::io::stdout().as_fd().try_clone_to_owned()?;
             rustix::io::ioctl_fionbio(&stdin, true)?;
@@ -35,51 +35,60 @@ pub fn main() -> ExitCode {
             Ok(())
         })
     });
-    served.inspect_err(|error| eprintln!("titan: gateway: {error}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+    result.inspect_err(|error| eprintln!("titan: gateway: {error}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }
 
 /// Runs the client's processes until the connection is lost, then stops them.
 pub(super) async fn serve(reader: impl AsyncRead + Unpin, writer: impl AsyncWrite + Unpin) {
-    let (mux, outbox) = Mux::new();
-    let mut stops = HashMap::new();
+    let (mux, frame_queue) = Mux::new();
+    let mut stop_senders = HashMap::new();
     let mut processes = JoinSet::new();
-    let on_control = |control| match control {
-        Control::Start { process, script } => {
+    let on_message = |message| match message {
+        ProcessMessage::Start { process_id, script } => {
             while processes.try_join_next().is_some() {}
-            let (stop, stopped) = oneshot::channel::<()>();
-            stops.insert(process, stop);
-            processes.spawn(boxed(start(mux.clone(), process, &script, stopped)));
+            let (stop_tx, stop_rx) = oneshot::channel::<()>();
+            stop_senders.insert(process_id, stop_tx);
+            processes.spawn(boxed(spawn_process(mux.clone(), process_id, &script, stop_rx)));
         }
-        Control::Stop { process } => drop(stops.remove(&process)),
-        Control::Exited { .. } => {}
+        ProcessMessage::Stop { process_id } => drop(stop_senders.remove(&process_id)),
+        ProcessMessage::Exited { .. } => {}
     };
-    mux.run(outbox, reader, writer, on_control).await;
-    drop(stops);
+    mux.run(frame_queue, reader, writer, on_message).await;
+    drop(stop_senders);
     processes.join_all().await;
 }
 
-/// Starts a process and opens its streams. The future serves it until it has exited.
-fn start(mux: Mux, process: u32, script: &str, stopped: oneshot::Receiver<()>) -> impl Future<Output = ()> + use<> {
+/// Spawns a process and opens its streams. The returned future relays them until the process exits, or stops the
+/// process when the sender of `stop_rx` is dropped.
+fn spawn_process(
+    mux: Mux,
+    process_id: u32,
+    script: &str,
+    stop_rx: oneshot::Receiver<()>,
+) -> impl Future<Output = ()> + use<> {
     let mut command = Command::new("/bin/sh");
     command.args(["-c", script]).process_group(0).kill_on_drop(true);
     let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
-    let started = child.ok().and_then(|mut child| {
-        let stdin = mux.download((process, 0), child.stdin.take()?);
-        let output = (mux.upload((process, 1), child.stdout.take()?), mux.upload((process, 2), child.stderr.take()?));
+    let spawned = child.ok().and_then(|mut child| {
+        let stdin = mux.receive_stream((process_id, 0), child.stdin.take()?);
+        let output = (
+            mux.send_stream((process_id, 1), child.stdout.take()?),
+            mux.send_stream((process_id, 2), child.stderr.take()?),
+        );
         Some((child, stdin, output))
     });
     async move {
-        let Some((mut child, stdin, (stdout, stderr))) = started else {
-            return mux.send(Control::Exited { process, code: Some(CANNOT_RUN) }).await;
+        let Some((mut child, stdin, (stdout, stderr))) = spawned else {
+            return mux.send(ProcessMessage::Exited { process_id, code: Some(EXIT_CANNOT_EXECUTE) }).await;
         };
         let stdin = tokio::spawn(boxed(stdin));
-        let exited = tokio::select! {
+        let exit_status = tokio::select! {
             status = async { tokio::join!(stdout, stderr); child.wait().await } => status.ok(),
-            _ = stopped => None,
+            _ = stop_rx => None,
         };
         stdin.abort();
-        mux.forget(process);
-        match (exited, child.id().and_then(|pid| Pid::from_raw(pid.cast_signed()))) {
+        mux.close_streams(process_id);
+        match (exit_status, child.id().and_then(|pid| Pid::from_raw(pid.cast_signed()))) {
             (None, Some(group)) => {
                 // `srun` cancels its step on SIGTERM.
                 let _ = kill_process_group(group, Signal::TERM);
@@ -87,7 +96,10 @@ fn start(mux: Mux, process: u32, script: &str, stopped: oneshot::Receiver<()>) -
                     let _ = kill_process_group(group, Signal::KILL);
                 }
             }
-            _ => mux.send(Control::Exited { process, code: exited.and_then(|status| status.code()) }).await,
+            _ => {
+                mux.send(ProcessMessage::Exited { process_id, code: exit_status.and_then(|status| status.code()) })
+                    .await;
+            }
         }
     }
 }

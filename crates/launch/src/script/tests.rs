@@ -1,33 +1,36 @@
-//! Runs the scripts in the shells that are installed here.
+//! Tests that run the generated scripts in each locally installed shell.
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::process::{Command, Output, Stdio};
 
-use super::super::parcel::{Packing, Parcel};
+use super::super::upload::{UploadEncoding, UploadPayload};
 use super::*;
 
-const SPAN: Duration = Duration::from_secs(10);
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(10);
+/// Values of `fast_link_threshold` that make the upload treat the link as fast or as slow.
+const FAST_LINK: Duration = Duration::MAX;
+const SLOW_LINK: Duration = Duration::ZERO;
 
-/// The POSIX shells that are installed. The others are reported as skipped.
-fn shells() -> impl Iterator<Item = &'static [&'static str]> {
+/// Returns the installed POSIX shells, and reports the missing ones as skipped.
+fn installed_shells() -> impl Iterator<Item = &'static [&'static str]> {
     let shells = [&["sh"][..], &["dash"], &["bash"], &["zsh"], &["busybox", "sh"]];
     shells.into_iter().filter(|shell| titan_prerequisites::has_programs(&shell[..1]))
 }
 
-fn binary(bytes: &[u8]) -> Binary {
-    let hash = titan_store::hash::sha256(bytes);
-    Binary {
+fn fake_binary(bytes: &[u8]) -> HostBinary {
+    let hash = titan_store::hash::sha256_hex(bytes);
+    HostBinary {
         path: "agent".into(),
-        parcel: Parcel::new(bytes.to_vec()),
+        payload: UploadPayload::new(bytes.to_vec()),
         hash,
         uname: "Linux x86_64",
         libraries: Vec::new(),
     }
 }
 
-/// Runs a script with that home. All of it is written to the shell's stdin at once.
-fn run(shell: &str, script: &str, home: &Path) -> Output {
+/// Pipes `script` to `shell` with `HOME` set to `home`, then closes stdin.
+fn run_script(shell: &str, script: &str, home: &Path) -> Output {
     let mut child = Command::new(shell)
         .env("HOME", home)
         .env_remove("XDG_CACHE_HOME")
@@ -45,297 +48,316 @@ fn write_program(path: &Path, text: &str) {
     std::fs::set_permissions(path, PermissionsExt::from_mode(0o755)).unwrap();
 }
 
-/// Returns an agent of several pieces: a script that prints its arguments.
-fn agent() -> Binary {
-    binary(&agent_content())
+/// Returns a fake agent that prints its arguments and is large enough to need several chunks.
+fn fake_agent() -> HostBinary {
+    fake_binary(&fake_agent_content())
 }
 
-fn agent_content() -> Vec<u8> {
+fn fake_agent_content() -> Vec<u8> {
     [b"#!/bin/sh\necho runs \"$@\"\nexit\n", &b"all of it is read by nobody\n".repeat(100_000)[..]].concat()
 }
 
-/// Runs the start script in that shell, sends the agent when it is wanted, and returns all that was said.
-fn start_in(shell: &[&str], home: &Path) -> String {
-    start_after("", shell, home, Duration::ZERO, |_| {})
+/// Runs the start script in `shell`, uploads the agent if it is requested, and returns the shell's stdout.
+fn bootstrap(shell: &[&str], home: &Path) -> String {
+    bootstrap_with("", shell, home, SLOW_LINK, |_| {})
 }
 
-/// Does the same after running `lines`, over a link that is fast or slow by `fast_span`. `change` may alter each piece.
-fn start_after(lines: &str, shell: &[&str], home: &Path, fast_span: Duration, change: impl Fn(&mut Vec<u8>)) -> String {
+/// Like [`bootstrap`], but runs `preamble` first and passes each chunk through `mutate_chunk`.
+fn bootstrap_with(
+    preamble: &str,
+    shell: &[&str],
+    home: &Path,
+    fast_link_threshold: Duration,
+    mutate_chunk: impl Fn(&mut Vec<u8>),
+) -> String {
     let mut command = Command::new(shell[0]);
     command.args(&shell[1..]).env("HOME", home).env_remove("XDG_CACHE_HOME");
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let mut stdin = child.stdin.take().unwrap();
-    let mut said = BufReader::new(child.stdout.take().unwrap());
-    let agent = agent();
-    let script = lines.to_owned() + &start("mark", "meet", std::slice::from_ref(&agent), &BTreeMap::new(), None, SPAN);
+    let mut reader = BufReader::new(child.stdout.take().unwrap());
+    let agent = fake_agent();
+    let script = preamble.to_owned()
+        + &start_script("mark", "meet", std::slice::from_ref(&agent), &BTreeMap::new(), None, UPLOAD_TIMEOUT);
     stdin.write_all(script.as_bytes()).unwrap();
-    let mut text = String::new();
+    let mut stdout = String::new();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
     let mut upload = None;
     loop {
-        let begin = text.len();
-        if said.read_line(&mut text).unwrap() == 0 {
+        let line_start = stdout.len();
+        if reader.read_line(&mut stdout).unwrap() == 0 {
             break;
         }
-        match text[begin..].split_whitespace().collect::<Vec<_>>()[..] {
-            ["mark", "want", "gzip", ..] => upload = Some(agent.parcel.upload(Packing::Gzip)),
-            ["mark", "want", "plain", ..] => upload = Some(agent.parcel.upload(Packing::Plain)),
+        match stdout[line_start..].split_whitespace().collect::<Vec<_>>()[..] {
+            ["mark", "want", "gzip", ..] => upload = Some(agent.payload.start_upload(UploadEncoding::Gzip)),
+            ["mark", "want", "plain", ..] => upload = Some(agent.payload.start_upload(UploadEncoding::Plain)),
             ["mark", "got"] => {}
             _ => continue,
         }
         let upload = upload.as_mut().unwrap();
-        let mut piece = Vec::new();
-        upload.fast_span = fast_span;
-        runtime.block_on(upload.next(&mut piece)).unwrap();
-        change(&mut piece);
-        stdin.write_all(&piece).unwrap();
+        let mut chunk = Vec::new();
+        upload.fast_link_threshold = fast_link_threshold;
+        runtime.block_on(upload.send_next_chunk(&mut chunk)).unwrap();
+        mutate_chunk(&mut chunk);
+        stdin.write_all(&chunk).unwrap();
     }
     child.wait().unwrap();
-    text
+    stdout
 }
 
 #[test]
-fn every_shell_that_is_here_takes_an_agent() {
-    for shell in shells() {
+fn every_shell_installs_and_caches_agent() {
+    for shell in installed_shells() {
         let home = tempfile::tempdir().unwrap();
-        let text = start_after("", shell, home.path(), Duration::MAX, |_| {});
-        assert!(text.ends_with("mark placed\nruns agent meet\n"), "{shell:?}: {text}");
-        run("sh", &forget(&agent().hash), home.path());
+        let stdout = bootstrap_with("", shell, home.path(), FAST_LINK, |_| {});
+        assert!(stdout.ends_with("mark placed\nruns agent meet\n"), "{shell:?}: {stdout}");
+        run_script("sh", &remove_agent_command(&fake_agent().hash), home.path());
         assert_eq!(std::fs::read_dir(home.path().join(".cache/titan")).unwrap().count(), 0);
-        let text = start_in(shell, home.path());
-        assert!(text.ends_with("mark placed\nruns agent meet\n"), "{shell:?}: {text}");
-        let text = start_in(shell, home.path());
-        assert!(text.starts_with("mark have") && text.ends_with("runs agent meet\n"), "{shell:?}: {text}");
+        let stdout = bootstrap(shell, home.path());
+        assert!(stdout.ends_with("mark placed\nruns agent meet\n"), "{shell:?}: {stdout}");
+        let stdout = bootstrap(shell, home.path());
+        assert!(stdout.starts_with("mark have") && stdout.ends_with("runs agent meet\n"), "{shell:?}: {stdout}");
     }
 }
 
-/// A host that runs the file from a network file system would lose its executable.
+/// On a network file system, replacing the file would break the hosts that are already running it.
 #[test]
-fn an_agent_that_another_host_installs_during_the_upload_is_replaced_only_if_it_differs() {
-    for shell in shells() {
-        for (content, is_kept) in [(agent_content(), true), (b"damaged".to_vec(), false)] {
+fn concurrently_installed_agent_is_replaced_only_if_different() {
+    for shell in installed_shells() {
+        for (content, should_preserve) in [(fake_agent_content(), true), (b"damaged".to_vec(), false)] {
             let home = tempfile::tempdir().unwrap();
             let cache = home.path().join(".cache/titan");
-            let other = home.path().join("other");
-            let installed = cache.join(format!("agent-{}", agent().hash));
+            let other_file = home.path().join("other");
+            let installed_file = cache.join(format!("agent-{}", fake_agent().hash));
             std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&cache).unwrap();
             std::fs::write(home.path().join("content"), content).unwrap();
-            // A child of another test could inherit a descriptor of this process, which would make the file busy.
-            run("sh", "cd && cp content other && chmod 700 other", home.path());
-            let text = start_after("", shell, home.path(), Duration::MAX, |_| {
-                if !installed.exists() {
-                    std::fs::hard_link(&other, &installed).unwrap();
+            // Create the executable in a subprocess. If this process wrote it, a child of another test could inherit
+            // the open descriptor and cause `ETXTBSY`.
+            run_script("sh", "cd && cp content other && chmod 700 other", home.path());
+            let stdout = bootstrap_with("", shell, home.path(), FAST_LINK, |_| {
+                if !installed_file.exists() {
+                    std::fs::hard_link(&other_file, &installed_file).unwrap();
                 }
             });
-            assert!(text.ends_with("mark placed\nruns agent meet\n"), "{shell:?}: {text}");
+            assert!(stdout.ends_with("mark placed\nruns agent meet\n"), "{shell:?}: {stdout}");
             let inode = |path: &Path| path.metadata().unwrap().ino();
-            assert_eq!(inode(&installed) == inode(&other), is_kept, "{shell:?}");
+            assert_eq!(inode(&installed_file) == inode(&other_file), should_preserve, "{shell:?}");
             assert_eq!(std::fs::read_dir(&cache).unwrap().count(), 1, "{shell:?}");
         }
     }
 }
 
 #[test]
-fn an_agent_that_arrives_damaged_is_told_and_goes() {
-    let change = |piece: &mut Vec<u8>| {
-        if let Some(last) = piece.last_mut() {
+fn corrupt_upload_is_reported_and_removed() {
+    let flip_last_bit = |chunk: &mut Vec<u8>| {
+        if let Some(last) = chunk.last_mut() {
             *last ^= 1;
         }
     };
-    let said = |fast_span| {
+    let upload_corrupted = |fast_link_threshold| {
         let home = tempfile::tempdir().unwrap();
-        let text = start_after("", &["sh"], home.path(), fast_span, change);
-        assert_eq!(std::fs::read_dir(home.path().join(".cache/titan")).unwrap().count(), 0, "{text}");
-        text
+        let stdout = bootstrap_with("", &["sh"], home.path(), fast_link_threshold, flip_last_bit);
+        assert_eq!(std::fs::read_dir(home.path().join(".cache/titan")).unwrap().count(), 0, "{stdout}");
+        stdout
     };
-    assert!(said(Duration::MAX).contains("mark failed the uploaded agent is corrupt"));
-    // If the piece is compressed, gzip finds the damage.
-    let text = said(Duration::ZERO);
-    assert!(text.contains("mark failed the agent upload to ") && text.contains(" is incomplete"), "{text}");
+    assert!(upload_corrupted(FAST_LINK).contains("mark failed the uploaded agent is corrupt"));
+    // In a compressed chunk, gzip detects the corruption before the checksum does.
+    let stdout = upload_corrupted(SLOW_LINK);
+    assert!(stdout.contains("mark failed the agent upload to ") && stdout.contains(" is incomplete"), "{stdout}");
 }
 
-/// The `head` of BusyBox reads ahead like this.
+/// The fake `head` reads ahead in the same way as BusyBox's.
 #[test]
-fn a_head_that_reads_ahead_takes_it_too() {
+fn upload_works_if_head_reads_ahead() {
     let home = tempfile::tempdir().unwrap();
-    let bin = tempfile::tempdir().unwrap();
+    let bin_dir = tempfile::tempdir().unwrap();
     let head = "#!/bin/sh\nf=$(mktemp)\nwhile [ $(wc -c <$f) -lt $2 ]; do dd bs=65536 count=1 2>/dev/null >>$f; done\n\
                 /usr/bin/head -c $2 $f\nrm $f\n";
-    write_program(&bin.path().join("head"), head);
-    let path = format!("PATH='{}':$PATH\n", bin.path().display());
-    let text = start_after(&path, &["sh"], home.path(), Duration::ZERO, |_| {});
-    assert!(text.ends_with("mark placed\nruns agent meet\n"), "{text}");
+    write_program(&bin_dir.path().join("head"), head);
+    let set_path = format!("PATH='{}':$PATH\n", bin_dir.path().display());
+    let stdout = bootstrap_with(&set_path, &["sh"], home.path(), SLOW_LINK, |_| {});
+    assert!(stdout.ends_with("mark placed\nruns agent meet\n"), "{stdout}");
 }
 
 #[test]
-fn an_agent_that_does_not_arrive_whole_is_told_and_goes() {
+fn incomplete_upload_is_reported_and_removed() {
     let home = tempfile::tempdir().unwrap();
-    let output = run("sh", &start("mark", "meet", &[binary(b"x")], &BTreeMap::new(), None, SPAN), home.path());
-    let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert!(text.contains("mark failed the agent upload to ") && text.contains(" is incomplete"), "{output:?}");
-    assert_eq!(std::fs::read_dir(home.path().join(".cache/titan")).unwrap().count(), 0, "it left something behind");
+    let output = run_script(
+        "sh",
+        &start_script("mark", "meet", &[fake_binary(b"x")], &BTreeMap::new(), None, UPLOAD_TIMEOUT),
+        home.path(),
+    );
+    let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+    assert!(stdout.contains("mark failed the agent upload to ") && stdout.contains(" is incomplete"), "{output:?}");
+    assert_eq!(
+        std::fs::read_dir(home.path().join(".cache/titan")).unwrap().count(),
+        0,
+        "the partial upload was not removed"
+    );
 }
 
-/// The host's environment may have variables with the names that the script uses.
+/// The script deletes `$x` on exit, so it must not inherit that variable from the host's environment.
 #[test]
-fn where_there_is_no_place_nothing_of_the_users_goes() {
+fn cleanup_after_full_disk_preserves_user_files() {
     let home = tempfile::tempdir().unwrap();
-    let bin = tempfile::tempdir().unwrap();
+    let bin_dir = tempfile::tempdir().unwrap();
     let df = "#!/bin/sh\nprintf 'head\\nfs 100 90 10 90%% /\\n'\n";
-    write_program(&bin.path().join("df"), df);
-    let theirs = home.path().join("theirs");
-    std::fs::write(&theirs, "x").unwrap();
-    let script = format!("export x='{}' d=/ s=1 PATH='{}':$PATH\n", theirs.display(), bin.path().display())
-        + &start("mark", "meet", &[binary(b"x")], &BTreeMap::new(), None, SPAN);
-    let output = run("sh", &script, home.path());
-    let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert!(text.contains("mark nowhere ") && text.contains("no space left"), "{output:?}");
-    assert!(theirs.exists());
+    write_program(&bin_dir.path().join("df"), df);
+    let user_file = home.path().join("theirs");
+    std::fs::write(&user_file, "x").unwrap();
+    let script = format!("export x='{}' d=/ s=1 PATH='{}':$PATH\n", user_file.display(), bin_dir.path().display())
+        + &start_script("mark", "meet", &[fake_binary(b"x")], &BTreeMap::new(), None, UPLOAD_TIMEOUT);
+    let output = run_script("sh", &script, home.path());
+    let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+    assert!(stdout.contains("mark nowhere ") && stdout.contains("no space left"), "{output:?}");
+    assert!(user_file.exists());
 }
 
-/// BusyBox wants `timeout -t SECONDS` before version 1.30, and `timeout SECONDS` since then.
+/// BusyBox uses `timeout -t SECONDS` before version 1.30, and `timeout SECONDS` from then on.
 #[test]
-fn each_way_of_giving_a_time_limit_will_do() {
-    let old = "[ \"$1\" = -t ] || exit 127\necho old >>\"$0.log\"\nshift\n";
-    for (name, check) in [("new", "[ \"$1\" != -t ] || exit 125\necho new >>\"$0.log\"\n"), ("old", old)] {
+fn supports_old_and_new_timeout_syntax() {
+    let old_check = "[ \"$1\" = -t ] || exit 127\necho old >>\"$0.log\"\nshift\n";
+    for (name, check) in [("new", "[ \"$1\" != -t ] || exit 125\necho new >>\"$0.log\"\n"), ("old", old_check)] {
         let home = tempfile::tempdir().unwrap();
-        let bin = tempfile::tempdir().unwrap();
-        write_program(&bin.path().join("timeout"), &format!("#!/bin/sh\n{check}exec /usr/bin/timeout \"$@\"\n"));
-        let path = format!("PATH='{}':$PATH\n", bin.path().display());
-        for shell in shells() {
-            let text = start_after(&path, shell, home.path(), Duration::ZERO, |_| {});
-            assert!(text.ends_with("runs agent meet\n"), "{name} {shell:?}: {text}");
-            run("sh", &forget(&agent().hash), home.path());
+        let bin_dir = tempfile::tempdir().unwrap();
+        write_program(&bin_dir.path().join("timeout"), &format!("#!/bin/sh\n{check}exec /usr/bin/timeout \"$@\"\n"));
+        let set_path = format!("PATH='{}':$PATH\n", bin_dir.path().display());
+        for shell in installed_shells() {
+            let stdout = bootstrap_with(&set_path, shell, home.path(), SLOW_LINK, |_| {});
+            assert!(stdout.ends_with("runs agent meet\n"), "{name} {shell:?}: {stdout}");
+            run_script("sh", &remove_agent_command(&fake_agent().hash), home.path());
         }
-        let used = std::fs::read_to_string(bin.path().join("timeout.log")).unwrap();
-        assert!(used.lines().count() > 3 && used.lines().all(|line| line == name), "{used}");
+        let log = std::fs::read_to_string(bin_dir.path().join("timeout.log")).unwrap();
+        assert!(log.lines().count() > 3 && log.lines().all(|line| line == name), "{log}");
     }
 }
 
 #[test]
-fn a_host_with_only_busybox_takes_an_agent_and_gives_up_a_stalled_upload() {
+fn busybox_installs_agent_and_aborts_stalled_upload() {
     if !titan_prerequisites::has_programs(&["busybox"]) {
         return;
     }
     let home = tempfile::tempdir().unwrap();
-    let bin = tempfile::tempdir().unwrap();
+    let bin_dir = tempfile::tempdir().unwrap();
     for tool in ["sh", "timeout", "head"] {
-        std::os::unix::fs::symlink(titan_prerequisites::find("busybox").unwrap(), bin.path().join(tool)).unwrap();
+        std::os::unix::fs::symlink(titan_prerequisites::find_program("busybox").unwrap(), bin_dir.path().join(tool))
+            .unwrap();
     }
-    let path = format!("PATH='{}':$PATH\n", bin.path().display());
-    let text = start_after(&path, &["busybox", "sh"], home.path(), Duration::ZERO, |_| {});
-    assert!(text.ends_with("mark placed\nruns agent meet\n"), "{text}");
+    let set_path = format!("PATH='{}':$PATH\n", bin_dir.path().display());
+    let stdout = bootstrap_with(&set_path, &["busybox", "sh"], home.path(), SLOW_LINK, |_| {});
+    assert!(stdout.ends_with("mark placed\nruns agent meet\n"), "{stdout}");
 
-    // Before a piece, and within one.
-    for sent in ["", "100 plain\nabc"] {
+    // Stall once before a chunk and once in the middle of a chunk.
+    for partial_upload in ["", "100 plain\nabc"] {
         let mut command = Command::new("busybox");
         command.arg("sh").env("HOME", home.path()).env_remove("XDG_CACHE_HOME");
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let mut stdin = child.stdin.take().unwrap();
-        let script = start("mark", "meet", &[binary(b"x")], &BTreeMap::new(), None, Duration::from_secs(1));
-        stdin.write_all((path.clone() + &script).as_bytes()).unwrap();
+        let script = start_script("mark", "meet", &[fake_binary(b"x")], &BTreeMap::new(), None, Duration::from_secs(1));
+        stdin.write_all((set_path.clone() + &script).as_bytes()).unwrap();
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
         assert!(lines.next().unwrap().starts_with("mark want "));
-        stdin.write_all(sent.as_bytes()).unwrap();
+        stdin.write_all(partial_upload.as_bytes()).unwrap();
         assert!(lines.next().unwrap().ends_with(" is incomplete"));
         child.wait().unwrap();
     }
 }
 
 #[test]
-fn a_missing_loader_is_told_by_whatever_is_sh() {
+fn reports_missing_dynamic_loader() {
     let program = std::fs::read("/bin/true").unwrap();
-    let text = b"/ld-linux";
-    let place = program.windows(text.len()).position(|window| window == text);
-    if !titan_prerequisites::require(place.is_some(), "a /bin/true that is linked against glibc") {
+    let needle = b"/ld-linux";
+    let offset = program.windows(needle.len()).position(|window| window == needle);
+    if !titan_prerequisites::require(offset.is_some(), "a /bin/true that is linked against glibc") {
         return;
     }
-    let mut lacking = program;
-    lacking[place.unwrap()..][..text.len()].copy_from_slice(b"/ld-nowhe");
-    let agent = binary(&lacking);
-    for shell in shells().filter(|shell| shell[0] != "zsh") {
+    let mut patched_program = program;
+    patched_program[offset.unwrap()..][..needle.len()].copy_from_slice(b"/ld-nowhe");
+    let agent = fake_binary(&patched_program);
+    for shell in installed_shells().filter(|shell| shell[0] != "zsh") {
         let home = tempfile::tempdir().unwrap();
         let cache = home.path().join(".cache/titan");
         std::fs::create_dir_all(&cache).unwrap();
-        std::fs::write(cache.join(format!("agent-{}", agent.hash)), &lacking).unwrap();
+        std::fs::write(cache.join(format!("agent-{}", agent.hash)), &patched_program).unwrap();
         for path in [cache.clone(), cache.join(format!("agent-{}", agent.hash))] {
             std::fs::set_permissions(path, PermissionsExt::from_mode(0o700)).unwrap();
         }
         let env = BTreeMap::from([("a".to_owned(), "theirs".to_owned())]);
-        let script = start("mark", "meet", std::slice::from_ref(&agent), &env, None, SPAN);
+        let script = start_script("mark", "meet", std::slice::from_ref(&agent), &env, None, UPLOAD_TIMEOUT);
         let mut command = Command::new(shell[0]);
         command.args(&shell[1..]).args(["-c", &script]).env("HOME", home.path()).env_remove("XDG_CACHE_HOME");
         let output = command.output().unwrap();
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(
-            ["lib", "lib64"].iter().any(|lib| said.contains(&format!("{NO_LOADER}/{lib}/ld-nowhe"))),
-            "{shell:?}: {said}"
+            ["lib", "lib64"].iter().any(|lib| stderr.contains(&format!("{NO_LOADER}/{lib}/ld-nowhe"))),
+            "{shell:?}: {stderr}"
         );
     }
 }
 
-/// BusyBox may come without `cksum`.
+/// Some builds of BusyBox lack `cksum`.
 #[test]
-fn a_host_without_cksum_takes_an_agent_too() {
+fn upload_works_without_cksum() {
     let home = tempfile::tempdir().unwrap();
-    let bin = tempfile::tempdir().unwrap();
+    let bin_dir = tempfile::tempdir().unwrap();
     for tool in ["sh", "uname", "id", "ls", "mkdir", "df", "chmod", "rm", "mv", "head", "wc", "gzip", "timeout"] {
         let path = std::env::var_os("PATH").unwrap();
-        let found = std::env::split_paths(&path).map(|folder| folder.join(tool)).find(|file| file.is_file()).unwrap();
-        std::os::unix::fs::symlink(found, bin.path().join(tool)).unwrap();
+        let tool_path = std::env::split_paths(&path).map(|dir| dir.join(tool)).find(|file| file.is_file()).unwrap();
+        std::os::unix::fs::symlink(tool_path, bin_dir.path().join(tool)).unwrap();
     }
-    let only = format!("PATH='{}'\n", bin.path().display());
-    let text = start_after(&only, &["sh"], home.path(), Duration::ZERO, |_| {});
-    assert!(text.ends_with("mark placed\nruns agent meet\n"), "{text}");
+    let set_path = format!("PATH='{}'\n", bin_dir.path().display());
+    let stdout = bootstrap_with(&set_path, &["sh"], home.path(), SLOW_LINK, |_| {});
+    assert!(stdout.ends_with("mark placed\nruns agent meet\n"), "{stdout}");
 }
 
 #[test]
-fn a_target_without_an_agent_is_named() {
+fn reports_target_without_agent() {
     let home = tempfile::tempdir().unwrap();
-    let script = start("mark", "meet", &[], &BTreeMap::new(), None, SPAN);
-    let output = run("sh", &script, home.path());
+    let script = start_script("mark", "meet", &[], &BTreeMap::new(), None, UPLOAD_TIMEOUT);
+    let output = run_script("sh", &script, home.path());
     assert!(String::from_utf8_lossy(&output.stdout).starts_with("mark target Linux "));
 }
 
 #[test]
-fn a_cache_that_is_a_link_or_open_to_others_is_passed_over() {
+fn skips_symlinked_or_world_readable_cache() {
     use std::os::unix::fs::symlink;
     let home = tempfile::tempdir().unwrap();
-    let elsewhere = home.path().join("elsewhere");
+    let link_target = home.path().join("elsewhere");
     std::fs::create_dir_all(home.path().join(".cache")).unwrap();
-    std::fs::create_dir(&elsewhere).unwrap();
-    symlink(&elsewhere, home.path().join(".cache/titan")).unwrap();
-    let script = start("mark", "meet", &[binary(b"x")], &BTreeMap::new(), None, SPAN);
-    let said = |home: &Path| String::from_utf8_lossy(&run("sh", &script, home).stdout).into_owned();
-    assert!(!said(home.path()).contains(".cache/titan\n"), "a link");
-    let open = tempfile::tempdir().unwrap();
-    std::fs::create_dir_all(open.path().join(".cache/titan")).unwrap();
-    std::fs::set_permissions(open.path().join(".cache/titan"), PermissionsExt::from_mode(0o755)).unwrap();
-    assert!(!said(open.path()).contains(".cache/titan\n"), "open to others");
+    std::fs::create_dir(&link_target).unwrap();
+    symlink(&link_target, home.path().join(".cache/titan")).unwrap();
+    let script = start_script("mark", "meet", &[fake_binary(b"x")], &BTreeMap::new(), None, UPLOAD_TIMEOUT);
+    let stdout_for = |home: &Path| String::from_utf8_lossy(&run_script("sh", &script, home).stdout).into_owned();
+    assert!(!stdout_for(home.path()).contains(".cache/titan\n"), "the symlinked cache was used");
+    let open_home = tempfile::tempdir().unwrap();
+    std::fs::create_dir_all(open_home.path().join(".cache/titan")).unwrap();
+    std::fs::set_permissions(open_home.path().join(".cache/titan"), PermissionsExt::from_mode(0o755)).unwrap();
+    assert!(!stdout_for(open_home.path()).contains(".cache/titan\n"), "the world-readable cache was used");
 }
 
 #[test]
-fn a_cache_that_hands_its_group_on_is_as_closed_as_any() {
+fn accepts_cache_with_setgid_bit() {
     let home = tempfile::tempdir().unwrap();
     std::fs::create_dir(home.path().join(".cache")).unwrap();
     std::fs::set_permissions(home.path().join(".cache"), PermissionsExt::from_mode(0o2775)).unwrap();
-    let text = start_in(&["sh"], home.path());
-    assert!(text.ends_with("mark placed\nruns agent meet\n"), "{text}");
+    let stdout = bootstrap(&["sh"], home.path());
+    assert!(stdout.ends_with("mark placed\nruns agent meet\n"), "{stdout}");
     let mode = std::fs::metadata(home.path().join(".cache/titan")).unwrap().permissions().mode();
     assert_eq!((mode & 0o7777, std::fs::read_dir(home.path().join(".cache/titan")).unwrap().count()), (0o2700, 1));
 }
 
 #[test]
-fn the_probe_changes_nothing() {
+fn probe_creates_no_files() {
     let home = tempfile::tempdir().unwrap();
-    let output = run("sh", &probe("mark", &[binary(b"x")]), home.path());
-    let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert!(text.contains("mark fact cores ") && text.ends_with("mark end\n"), "{output:?}");
+    let output = run_script("sh", &probe_script("mark", &[fake_binary(b"x")]), home.path());
+    let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+    assert!(stdout.contains("mark fact cores ") && stdout.ends_with("mark end\n"), "{output:?}");
     assert_eq!(std::fs::read_dir(home.path()).unwrap().count(), 0);
 }
 
 #[test]
-fn cleaning_takes_what_titan_has_put_there_and_nothing_else() {
+fn clean_deletes_only_titan_files() {
+    const LIST_ONLY: bool = false;
+    const DELETE: bool = true;
     let home = tempfile::tempdir().unwrap();
     let cache = home.path().join(".cache/titan");
     std::fs::create_dir_all(cache.join("blobs/ab")).unwrap();
@@ -343,17 +365,18 @@ fn cleaning_takes_what_titan_has_put_there_and_nothing_else() {
     for file in ["agent-1", ".agent-x", "blobs/ab/c", "mine"] {
         std::fs::write(cache.join(file), "x").unwrap();
     }
-    let said = |removes| String::from_utf8_lossy(&run("sh", &clean("mark", removes), home.path()).stdout).into_owned();
-    let told = said(false);
-    assert!(told.contains("mark fact cache1 ") && told.contains(&format!(" {}\n", cache.display())), "{told}");
-    assert!(told.ends_with("mark end\n"), "{told}");
-    assert_eq!(std::fs::read_dir(&cache).unwrap().count(), 4, "looking changes nothing");
-    said(true);
-    let left: Vec<_> = std::fs::read_dir(&cache).unwrap().map(|entry| entry.unwrap().file_name()).collect();
-    assert_eq!(left, ["mine"]);
+    let run_clean_script =
+        |script: String| String::from_utf8_lossy(&run_script("sh", &script, home.path()).stdout).into_owned();
+    let listing = run_clean_script(clean_script("mark", LIST_ONLY));
+    assert!(listing.contains("mark fact cache1 ") && listing.contains(&format!(" {}\n", cache.display())), "{listing}");
+    assert!(listing.ends_with("mark end\n"), "{listing}");
+    assert_eq!(std::fs::read_dir(&cache).unwrap().count(), 4, "listing must not delete files");
+    run_clean_script(clean_script("mark", DELETE));
+    let remaining_files: Vec<_> = std::fs::read_dir(&cache).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+    assert_eq!(remaining_files, ["mine"]);
 }
 
 #[test]
-fn values_reach_the_agent_as_they_are() {
-    assert_eq!(quote("it's $HOME"), r"'it'\''s $HOME'");
+fn shell_quote_escapes_single_quotes() {
+    assert_eq!(shell_quote("it's $HOME"), r"'it'\''s $HOME'");
 }

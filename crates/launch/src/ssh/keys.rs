@@ -1,26 +1,29 @@
-//! Asks OpenSSH's own tools about the user's keys. Titan does not read key files.
+//! Inspects the user's ssh keys through OpenSSH's tools. Titan never reads key files itself.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 use std::time::Duration;
 
-use super::options::UserConfig;
+use super::options::SshUserConfig;
 use crate::child;
 
-/// Time limit for each tool. A forwarded ssh-agent may never answer.
-const TIMEOUT: Duration = Duration::from_secs(3);
+/// The time limit for each tool invocation. A forwarded ssh-agent may never respond.
+const TOOL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Returns the list of keys in the ssh-agent, with their fingerprints.
-pub(super) async fn in_agent() -> String {
-    let output = run("ssh-add", &["-l".as_ref()]).await.filter(|output| output.status.success());
+/// Returns the output of `ssh-add -l`, which lists the fingerprints of the ssh-agent's keys, or an empty string on
+/// failure.
+pub(super) async fn list_agent_keys() -> String {
+    let output = run_tool("ssh-add", &["-l".as_ref()]).await.filter(|output| output.status.success());
     output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default()
 }
 
-/// Returns a configured key that needs a passphrase and is not among the keys `in_agent`.
-pub(super) async fn find_locked(config: &UserConfig, in_agent: &str) -> Option<PathBuf> {
+/// Returns a configured key that needs a passphrase and is not listed in `agent_keys`.
+pub(super) async fn find_locked_key(config: &SshUserConfig, agent_keys: &str) -> Option<PathBuf> {
     for key in config.identity_files().into_iter().filter(|key| key.is_file()) {
-        if needs_passphrase(&key).await && fingerprint(&key).await.is_none_or(|it| !in_agent.contains(&it)) {
+        if needs_passphrase(&key).await
+            && fingerprint(&key).await.is_none_or(|fingerprint| !agent_keys.contains(&fingerprint))
+        {
             return Some(key);
         }
     }
@@ -28,17 +31,18 @@ pub(super) async fn find_locked(config: &UserConfig, in_agent: &str) -> Option<P
 }
 
 async fn needs_passphrase(key: &Path) -> bool {
-    let output = run("ssh-keygen", &["-y".as_ref(), "-P".as_ref(), "".as_ref(), "-f".as_ref(), key.as_ref()]).await;
+    let output =
+        run_tool("ssh-keygen", &["-y".as_ref(), "-P".as_ref(), "".as_ref(), "-f".as_ref(), key.as_ref()]).await;
     output.is_some_and(|output| String::from_utf8_lossy(&output.stderr).contains("incorrect passphrase"))
 }
 
 async fn fingerprint(key: &Path) -> Option<String> {
-    let output = run("ssh-keygen", &["-lf".as_ref(), key.as_ref()]).await?;
+    let output = run_tool("ssh-keygen", &["-lf".as_ref(), key.as_ref()]).await?;
     String::from_utf8_lossy(&output.stdout).split(' ').nth(1).map(str::to_owned)
 }
 
-async fn run(program: &str, arguments: &[&OsStr]) -> Option<Output> {
-    let mut command = child::detached(program);
+async fn run_tool(program: &str, arguments: &[&OsStr]) -> Option<Output> {
+    let mut command = child::detached_command(program);
     command.args(arguments).stdin(Stdio::null()).kill_on_drop(true);
-    tokio::time::timeout(TIMEOUT, command.output()).await.ok()?.ok()
+    tokio::time::timeout(TOOL_TIMEOUT, command.output()).await.ok()?.ok()
 }

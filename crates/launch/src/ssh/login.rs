@@ -1,4 +1,4 @@
-//! A login by ssh, kept as long as it may fail, to find out the reason from what ssh says.
+//! Tracks an ssh login in progress, and diagnoses a failure from ssh's log.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -8,74 +8,79 @@ use std::process::Stdio;
 use titan_config::cluster::SshOptions;
 use titan_config::text::printable;
 
-use super::access::{Access, Refusal};
+use super::history::{LoginHistory, LoginRefusal};
 use super::keys;
-use super::options::{Destination, SSH, UserConfig};
-use crate::complaints::RefusalCause;
-use crate::script::quote;
-use crate::{LaunchError, child, complaints};
+use super::options::{SSH, SshEndpoint, SshUserConfig};
+use crate::script::shell_quote;
+use crate::ssh_errors::RefusalCause;
+use crate::{LaunchError, child, ssh_errors};
 
-/// Exit code of ssh when the login has failed. All other codes come from the other end.
-const FAILED: i32 = 255;
+/// The exit code of ssh when the login has failed. Any other code comes from the remote command.
+const SSH_ERROR_EXIT_CODE: i32 = 255;
 
 #[derive(Debug)]
-pub struct Login {
-    destination: Destination,
-    config: UserConfig,
+pub struct SshLogin {
+    destination: SshEndpoint,
+    config: SshUserConfig,
     options: SshOptions,
-    /// File with ssh's own messages. Its stderr also has those of the host, and of the program that makes the way.
-    log: Temporary,
+    /// The file to which ssh writes its own messages (`-E`), separating them from the stderr output of the host and of
+    /// any proxy.
+    log: TempLogFile,
 }
 
-impl Login {
-    pub(crate) fn new(destination: &Destination, config: UserConfig, options: &SshOptions, log: PathBuf) -> Self {
-        Self { destination: destination.clone(), config, options: options.clone(), log: Temporary(log) }
+impl SshLogin {
+    pub(crate) fn new(destination: &SshEndpoint, config: SshUserConfig, options: &SshOptions, log: PathBuf) -> Self {
+        Self { destination: destination.clone(), config, options: options.clone(), log: TempLogFile(log) }
     }
 
-    /// Returns the arguments for any ssh to this host, the destination last.
+    /// Returns the ssh arguments for this login. The destination comes last.
     pub(crate) fn arguments(&self) -> Vec<OsString> {
-        let own = [OsString::from("-E"), self.log.0.clone().into()].into_iter();
-        let config = self.config.arguments().into_iter().map(OsString::from);
-        own.chain(config).chain(self.destination.arguments(&self.options)).collect()
+        let log_args = [OsString::from("-E"), self.log.0.clone().into()].into_iter();
+        let config_args = self.config.arguments().into_iter().map(OsString::from);
+        log_args.chain(config_args).chain(self.destination.arguments(&self.options)).collect()
     }
 
-    /// True if ssh itself has complained.
+    /// Returns `true` if ssh has logged a known error.
     pub(crate) fn has_failed(&self) -> bool {
-        complaints::is_one(&read(&self.log.0))
+        ssh_errors::contains_known_error(&read_log(&self.log.0))
     }
 
-    /// Finds the reason of the failure. If another ssh makes the way, its messages may be lost, or be about another
-    /// host. Then each host on the way is asked, and the first that fails is the reason.
-    pub(crate) async fn why(&self, beside: &str) -> LaunchError {
-        let said = read(&self.log.0);
-        if self.config.has_proxy() && complaints::is_of_the_way(&said) {
-            if let Some(error) = self.ask_hops().await {
+    /// Determines why the login failed.
+    ///
+    /// If the connection goes through a proxy, the proxy's messages may be lost or may refer to another host. In that
+    /// case, this tries each jump host in turn and reports the first one that fails.
+    pub(crate) async fn diagnose(&self, stderr: &str) -> LaunchError {
+        let log = read_log(&self.log.0);
+        if self.config.has_proxy() && ssh_errors::may_be_proxy_failure(&log) {
+            if let Some(error) = self.probe_jump_hosts().await {
                 return error;
             }
-            if let Some(error) = self.ask_again().await {
+            if let Some(error) = self.probe_without_master().await {
                 return error;
             }
         }
-        self.record(complaints::explain(&self.destination.typed(), &said, beside), &self.config).await
+        self.record_if_refused(ssh_errors::diagnose(&self.destination.to_cli_string(), &log, stderr), &self.config)
+            .await
     }
 
-    /// Records the error if it is a refusal, and completes its hint. `config` is that of the host that has refused.
-    async fn record(&self, mut error: LaunchError, config: &UserConfig) -> LaunchError {
-        let Some(cause) = RefusalCause::of(&error) else { return error };
-        let agent_keys = keys::in_agent().await;
+    /// If `error` is a refused login, refines its hint and records it in the login history. `config` must belong to the
+    /// host that refused the login.
+    async fn record_if_refused(&self, mut error: LaunchError, config: &SshUserConfig) -> LaunchError {
+        let Some(cause) = RefusalCause::from_error(&error) else { return error };
+        let agent_keys = keys::list_agent_keys().await;
         let can_prompt = match cause {
             RefusalCause::Credentials { accepts_key, accepts_password } => {
-                let locked = if accepts_key { keys::find_locked(config, &agent_keys).await } else { None };
-                if let Some(key) = &locked {
-                    let key = quote(&printable(&key.to_string_lossy()));
+                let locked_key = if accepts_key { keys::find_locked_key(config, &agent_keys).await } else { None };
+                if let Some(key) = &locked_key {
+                    let key = shell_quote(&printable(&key.to_string_lossy()));
                     error.hint = Some(format!("your key is protected by a passphrase; unlock it with: ssh-add {key}"));
                 }
-                accepts_password || locked.is_some()
+                accepts_password || locked_key.is_some()
             }
             RefusalCause::UnknownHostKey => config.asks_about_host_keys(),
             RefusalCause::Other => false,
         };
-        Access::of(&self.destination, &self.options).record_refusal(Refusal {
+        LoginHistory::for_destination(&self.destination, &self.options).record_refusal(LoginRefusal {
             error: error.clone(),
             can_prompt,
             agent_keys,
@@ -83,61 +88,69 @@ impl Login {
         error
     }
 
-    async fn ask_hops(&self) -> Option<LaunchError> {
-        // User, port and key are those of the host itself, not of the hosts on the way.
+    async fn probe_jump_hosts(&self) -> Option<LaunchError> {
+        // The configured user, port and key apply only to the final destination, not to jump hosts.
         let options =
             SshOptions { user: None, port: None, keyfile: None, jump_hosts: Vec::new(), ..self.options.clone() };
-        let hops = self.config.hops();
-        for (place, hop) in hops.iter().enumerate() {
-            let jump_hosts = hops[..place].iter().map(|hop| (**hop).to_string()).collect();
+        let hops = self.config.jump_hosts();
+        for (index, hop) in hops.iter().enumerate() {
+            let jump_hosts = hops[..index].iter().map(|hop| (**hop).to_string()).collect();
             let options = SshOptions { jump_hosts, ..options.clone() };
             let config = hop.user_config(&options).await.ok()?;
-            if let Some((log, beside)) = self.ask("ControlMaster=no", hop, &config, &options).await {
-                let error = complaints::explain(&hop.typed(), &log, &beside);
+            if let Some((log, stderr)) = self.probe_login("ControlMaster=no", hop, &config, &options).await {
+                let error = ssh_errors::diagnose(&hop.to_cli_string(), &log, &stderr);
                 let reason = format!("jump host {}: {}", **hop, error.reason);
-                return Some(self.record(LaunchError { reason, ..error }, &config).await);
+                return Some(self.record_if_refused(LaunchError { reason, ..error }, &config).await);
             }
         }
         None
     }
 
-    /// Logs in once more without a master. A master with ControlPersist throws away the messages of the program that
-    /// makes its way, and a plain login keeps them. Returns None if this login works.
-    async fn ask_again(&self) -> Option<LaunchError> {
-        let (log, beside) = self.ask("ControlPath=none", &self.destination, &self.config, &self.options).await?;
-        Some(self.record(complaints::explain(&self.destination.typed(), &log, &beside), &self.config).await)
+    /// Repeats the login without a master, because a master with `ControlPersist` discards the messages of its proxy.
+    /// Returns `None` if the login succeeds.
+    async fn probe_without_master(&self) -> Option<LaunchError> {
+        let (log, stderr) =
+            self.probe_login("ControlPath=none", &self.destination, &self.config, &self.options).await?;
+        Some(
+            self.record_if_refused(
+                ssh_errors::diagnose(&self.destination.to_cli_string(), &log, &stderr),
+                &self.config,
+            )
+            .await,
+        )
     }
 
-    /// Logs in and does nothing. Returns None if that works, otherwise ssh's own messages and those that came beside
-    /// them. They go to files, not pipes: the user's configuration may keep the connection open for others, and it
-    /// would hold the pipes.
-    async fn ask(
+    /// Logs in and runs `true`. Returns ssh's log and stderr if the login fails.
+    ///
+    /// The output goes to files rather than pipes, because the user's configuration may keep the connection running in
+    /// the background, where it would hold the pipes open.
+    async fn probe_login(
         &self,
         option: &str,
-        destination: &Destination,
-        config: &UserConfig,
+        destination: &SshEndpoint,
+        config: &SshUserConfig,
         options: &SshOptions,
     ) -> Option<(String, String)> {
-        let [log, beside] = ["why", "beside"].map(|end| Temporary(self.log.0.with_extension(end)));
-        let mut command = child::detached(SSH);
+        let [log, stderr] = ["why", "beside"].map(|extension| TempLogFile(self.log.0.with_extension(extension)));
+        let mut command = child::detached_command(SSH);
         command.args(["-T", "-o", option, "-E"]).arg(&log.0);
         command.args(config.arguments()).args(destination.arguments(options)).arg("true");
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(&beside.0).ok()?).kill_on_drop(true);
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(&stderr.0).ok()?).kill_on_drop(true);
         let status = command.status().await.ok()?;
-        (status.code() == Some(FAILED)).then(|| (read(&log.0), read(&beside.0)))
+        (status.code() == Some(SSH_ERROR_EXIT_CODE)).then(|| (read_log(&log.0), read_log(&stderr.0)))
     }
 }
 
-/// A file that is deleted when this is dropped.
+/// A log file that is deleted when dropped.
 #[derive(Debug)]
-struct Temporary(PathBuf);
+struct TempLogFile(PathBuf);
 
-impl Drop for Temporary {
+impl Drop for TempLogFile {
     fn drop(&mut self) {
         let _ = fs::remove_file(&self.0);
     }
 }
 
-fn read(file: &Path) -> String {
-    fs::read(file).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default()
+fn read_log(path: &Path) -> String {
+    fs::read(path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default()
 }

@@ -1,7 +1,7 @@
 //! Titan's own ssh master connections.
 //!
-//! They are started here rather than by the openssh crate, so that they do not receive the terminal's signals, and so that a cancelled
-//! start leaves no login behind.
+//! This module starts the masters itself instead of using the openssh crate. That way they do not receive the
+//! terminal's signals, and cancelling a login leaves no process behind.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -15,85 +15,86 @@ use titan_config::cluster::SshOptions;
 use titan_platform::sync::lock;
 use tokio::process::{Child, Command};
 
-use super::login::Login;
-use super::options::{Destination, SSH, UserConfig};
-use crate::control::Noted;
-use crate::prompt::Prompt;
-use crate::{ControlDirectory, LaunchError, LaunchErrorKind, Launching, child};
+use super::login::SshLogin;
+use super::options::{SSH, SshEndpoint, SshUserConfig};
+use crate::control_dir::PidFile;
+use crate::prompt::TerminalPrompt;
+use crate::{ControlDirectory, LaunchContext, LaunchError, LaunchErrorKind, child};
 
 /// How long a master outlives its last channel if Titan cannot stop it, as after SIGKILL.
-const IDLE_TIMEOUT: &str = "ControlPersist=10s";
-/// The same for a master that the user has authenticated. It has to last from one phase of a command to the next.
-const AUTHENTICATED_IDLE_TIMEOUT: &str = "ControlPersist=1h";
+const IDLE_TIMEOUT_OPTION: &str = "ControlPersist=10s";
+/// The idle timeout of a master that the user has authenticated. It is long because the master must survive between the
+/// phases of a command.
+const AUTHENTICATED_IDLE_TIMEOUT_OPTION: &str = "ControlPersist=1h";
 
-/// An ssh master. Dropping it kills its process.
-pub(super) struct Master {
+/// An ssh master connection. Dropping it kills the master process.
+pub(super) struct SshMaster {
     socket: PathBuf,
-    /// `None` until it has logged in, and if it belongs to the parent process.
-    process: Option<Noted>,
+    /// `None` until the login completes, or if the master belongs to the parent process.
+    pid_file: Option<PidFile>,
 }
 
-impl Master {
-    /// Logs in without asking anything.
+impl SshMaster {
+    /// Logs in without prompting.
     pub(super) async fn start(
-        destination: &Destination,
-        config: UserConfig,
-        launching: &Launching,
+        destination: &SshEndpoint,
+        config: SshUserConfig,
+        context: &LaunchContext,
     ) -> Result<Self, LaunchError> {
-        let directory = launching.control()?;
+        let control_dir = context.require_control_dir()?;
         let name = unique_name();
-        let mut master = Self { socket: directory.file(&name), process: None };
-        let attempt = Login::new(destination, config, &launching.ssh, directory.file(&format!("{name}.log")));
-        let banner = directory.file(&format!("{name}.banner"));
-        let mut command = child::detached(SSH);
-        master.configure(&mut command, IDLE_TIMEOUT).args(attempt.arguments());
-        command.stderr(File::create(&banner).map_or_else(|_| Stdio::null(), Stdio::from));
-        let is_logged_in = master.log_in(command, directory, &name).await?;
-        let stderr = fs::read(&banner).unwrap_or_default();
-        let _ = fs::remove_file(&banner);
-        if is_logged_in { Ok(master) } else { Err(attempt.why(&String::from_utf8_lossy(&stderr)).await) }
+        let mut master = Self { socket: control_dir.join(&name), pid_file: None };
+        let login = SshLogin::new(destination, config, &context.ssh, control_dir.join(&format!("{name}.log")));
+        let banner_path = control_dir.join(&format!("{name}.banner"));
+        let mut command = child::detached_command(SSH);
+        master.configure(&mut command, IDLE_TIMEOUT_OPTION).args(login.arguments());
+        command.stderr(File::create(&banner_path).map_or_else(|_| Stdio::null(), Stdio::from));
+        let is_logged_in = master.log_in(command, control_dir, &name).await?;
+        let stderr = fs::read(&banner_path).unwrap_or_default();
+        let _ = fs::remove_file(&banner_path);
+        if is_logged_in { Ok(master) } else { Err(login.diagnose(&String::from_utf8_lossy(&stderr)).await) }
     }
 
-    /// Logs in at the terminal. ssh prints its own messages there.
-    pub(super) async fn start_at(
-        prompt: &mut Prompt,
-        destination: &Destination,
-        config: &UserConfig,
+    /// Logs in at the terminal. ssh prints its messages directly to the terminal.
+    pub(super) async fn start_interactive(
+        prompt: &mut TerminalPrompt,
+        destination: &SshEndpoint,
+        config: &SshUserConfig,
         options: &SshOptions,
     ) -> Result<Self, LaunchError> {
-        let directory = process_directory(options)?;
+        let control_dir = global_control_dir(options)?;
         let name = unique_name();
-        let mut master = Self { socket: directory.file(&name), process: None };
+        let mut master = Self { socket: control_dir.join(&name), pid_file: None };
         let mut command = Command::new(SSH);
-        // ssh leaves the terminal after the login, but the ssh of a jump host does not.
-        titan_platform::signals::shield_from_terminal(command.as_std_mut());
+        // ssh detaches from the terminal after the login, but the ssh process for a jump host does not.
+        titan_platform::signals::ignore_terminal_signals(command.as_std_mut());
         master
-            .configure(&mut command, AUTHENTICATED_IDLE_TIMEOUT)
+            .configure(&mut command, AUTHENTICATED_IDLE_TIMEOUT_OPTION)
             .args(destination.interactive_arguments(config, options));
-        let typed = destination.typed();
+        let destination_args = destination.to_cli_string();
         let rejected =
             |reason: String, hint: String| Err(LaunchError::new(reason, Some(hint), LaunchErrorKind::Rejected));
         let Ok(is_logged_in) =
-            tokio::time::timeout(options.start_timeout, master.log_in(command, &directory, &name)).await
+            tokio::time::timeout(options.start_timeout, master.log_in(command, &control_dir, &name)).await
         else {
-            prompt.time_out();
+            prompt.record_timeout();
             return rejected(
                 format!("the ssh prompt was not answered within {} s", options.start_timeout.as_secs()),
                 "for unattended runs, use a key in ssh-agent or an open ControlMaster connection".to_owned(),
             );
         };
-        prompt.finish();
+        prompt.mark_finished();
         match is_logged_in? {
             true => Ok(master),
             false => rejected(
                 "the login failed at the ssh prompt".to_owned(),
-                format!("to test the login, run: ssh {typed} true"),
+                format!("to test the login, run: ssh {destination_args} true"),
             ),
         }
     }
 
-    pub(super) fn of_parent(socket: PathBuf) -> Self {
-        Self { socket, process: None }
+    pub(super) fn inherited(socket: PathBuf) -> Self {
+        Self { socket, pid_file: None }
     }
 
     pub(super) fn socket(&self) -> &Path {
@@ -104,62 +105,63 @@ impl Master {
         self.pid().await.is_some()
     }
 
-    /// These options come first, since ssh takes the first value of each.
+    /// Adds the options that start a master. They must come first, because ssh uses the first value of each option.
     fn configure<'c>(&self, command: &'c mut Command, idle_timeout: &str) -> &'c mut Command {
         command.args(["-M", "-f", "-N", "-T", "-S"]).arg(&self.socket).args(["-o", idle_timeout]);
         command.stdin(Stdio::null()).stdout(Stdio::null()).kill_on_drop(true)
     }
 
-    /// Returns true when ssh has logged in and moved to the background.
+    /// Runs `command`, and returns `true` if ssh has logged in and moved to the background.
     async fn log_in(
         &mut self,
         mut command: Command,
-        directory: &ControlDirectory,
+        control_dir: &ControlDirectory,
         name: &str,
     ) -> Result<bool, LaunchError> {
-        let cannot_run = |error| LaunchError::no_program(SSH, &error);
-        let mut login = Foreground(command.spawn().map_err(cannot_run)?);
-        let noted = login.0.id().map(|pid| directory.note(name, pid));
-        let status = login.0.wait().await.map_err(cannot_run)?;
-        drop(noted);
+        let spawn_error = |error| LaunchError::spawn_failed(SSH, &error);
+        let mut ssh = LoginProcess(command.spawn().map_err(spawn_error)?);
+        let pid_file = ssh.0.id().map(|pid| control_dir.register_process(name, pid));
+        let status = ssh.0.wait().await.map_err(spawn_error)?;
+        drop(pid_file);
         if status.success() {
-            self.process = self.pid().await.map(|pid| directory.note(name, pid));
+            self.pid_file = self.pid().await.map(|pid| control_dir.register_process(name, pid));
         }
         Ok(status.success())
     }
 
     async fn pid(&self) -> Option<u32> {
-        pid_of(vec!["-S".into(), self.socket.clone().into(), "--".into(), "master".into()]).await
+        query_master_pid(vec!["-S".into(), self.socket.clone().into(), "--".into(), "master".into()]).await
     }
 }
 
-impl Drop for Master {
+impl Drop for SshMaster {
     fn drop(&mut self) {
-        // Not `ssh -O exit`: a master whose network is gone would wait until its last packets are sent. As long as its socket exists,
-        // the pid is still its own.
-        if let Some(process) = self.process.take().filter(|_| self.socket.exists()) {
-            process.kill();
+        // Avoid `ssh -O exit`: if the network is down, the master would block while sending its last packets. The pid
+        // cannot have been reused as long as the socket exists.
+        if let Some(pid_file) = self.pid_file.take().filter(|_| self.socket.exists()) {
+            pid_file.kill();
             let _ = fs::remove_file(&self.socket);
         }
     }
 }
 
-/// An ssh that is logging in. Dropping it also kills the ssh of a jump host, which could otherwise keep reading the terminal.
-struct Foreground(Child);
+/// An ssh process that is logging in. Dropping it also kills its descendants, because the ssh process for a jump host
+/// could otherwise keep reading from the terminal.
+struct LoginProcess(Child);
 
-impl Drop for Foreground {
+impl Drop for LoginProcess {
     fn drop(&mut self) {
         let Some(pid) = self.0.id().and_then(|pid| Pid::from_raw(pid.cast_signed())) else { return };
-        let proxies = titan_platform::tree::descendants(pid).unwrap_or_default();
-        for process in [pid].into_iter().chain(proxies) {
-            let _ = kill_process(process, Signal::KILL);
+        let descendants = titan_platform::tree::descendants(pid).unwrap_or_default();
+        for pid in [pid].into_iter().chain(descendants) {
+            let _ = kill_process(pid, Signal::KILL);
         }
     }
 }
 
-/// Returns the pid of the master that ssh finds with these arguments.
-pub(super) async fn pid_of(arguments: Vec<OsString>) -> Option<u32> {
-    let mut command = child::detached(SSH);
+/// Returns the pid of the running master that `arguments` select, if there is one.
+pub(super) async fn query_master_pid(arguments: Vec<OsString>) -> Option<u32> {
+    let mut command = child::detached_command(SSH);
     // With `ControlMaster yes` in the configuration, ssh would ignore the socket and log in.
     command.args(["-O", "check", "-o", "ControlMaster=no"]).args(arguments).stdin(Stdio::null()).kill_on_drop(true);
     let stderr = String::from_utf8_lossy(&command.output().await.ok()?.stderr).into_owned();
@@ -167,18 +169,19 @@ pub(super) async fn pid_of(arguments: Vec<OsString>) -> Option<u32> {
 }
 
 fn unique_name() -> String {
-    static NUMBER: AtomicU64 = AtomicU64::new(0);
-    NUMBER.fetch_add(1, Ordering::Relaxed).to_string()
+    static NEXT_ID: AtomicU64 = AtomicU64::new(0);
+    NEXT_ID.fetch_add(1, Ordering::Relaxed).to_string()
 }
 
-/// Returns the directory for masters that last as long as this process. Its guard stops them when the process exits.
-fn process_directory(options: &SshOptions) -> Result<Arc<ControlDirectory>, LaunchError> {
-    static DIRECTORY: Mutex<Option<Arc<ControlDirectory>>> = Mutex::new(None);
-    let mut directory = lock(&DIRECTORY);
-    if let Some(directory) = &*directory {
-        return Ok(Arc::clone(directory));
+/// Returns the control directory for masters that live as long as this process. Its guard process stops them when Titan
+/// exits.
+fn global_control_dir(options: &SshOptions) -> Result<Arc<ControlDirectory>, LaunchError> {
+    static CONTROL_DIR: Mutex<Option<Arc<ControlDirectory>>> = Mutex::new(None);
+    let mut control_dir = lock(&CONTROL_DIR);
+    if let Some(control_dir) = &*control_dir {
+        return Ok(Arc::clone(control_dir));
     }
-    let created = ControlDirectory::new(options, &format!("logins-{}", std::process::id()), None);
-    let created = created.map_err(|error| LaunchError::new(error.to_string(), None, LaunchErrorKind::Permanent))?;
-    Ok(Arc::clone(directory.insert(Arc::new(created))))
+    let new_dir = ControlDirectory::new(options, &format!("logins-{}", std::process::id()), None);
+    let new_dir = new_dir.map_err(|error| LaunchError::new(error.to_string(), None, LaunchErrorKind::Permanent))?;
+    Ok(Arc::clone(control_dir.insert(Arc::new(new_dir))))
 }

@@ -1,21 +1,28 @@
-//! Reaches a host with the system's ssh. Unless `control = "user"` selects plain `ssh`, the first of these that works is used:
+//! Launches agents through the system's `ssh`.
 //!
-//! 1. a master that logs in without a prompt, with one channel;
-//! 2. the user's own open ControlMaster;
-//! 3. a master that the user authenticates at the terminal.
+//! With `control = "user"`, Titan runs plain `ssh`. Otherwise it opens a channel on the first of these connections that
+//! works:
 //!
-//! The channel of a master comes from the openssh crate (native-mux): it needs no process, and is binary safe both ways.
+//! 1. its own master connection, if the login succeeds without a prompt;
+//! 2. the user's ControlMaster, if one is open;
+//! 3. its own master connection, which the user authenticates at the terminal.
 //!
-//! - [`master`]: Titan's own connections. [`user`]: plain `ssh`, which joins the user's.
-//! - [`options`]: ssh's arguments, and the user's configuration.
-//! - [`login`]: finds out why a login failed. [`keys`]: finds locked keys. [`access`]: remembers refused and interactive logins.
+//! The openssh crate (`native-mux`) opens the channels on Titan's own masters. Such a channel needs no extra process
+//! and is binary-safe in both directions.
+//!
+//! - [`master`]: manages Titan's own master connections.
+//! - [`plain`]: runs plain `ssh`, which can reuse the user's ControlMaster.
+//! - [`options`]: builds ssh's arguments and reads the user's configuration.
+//! - [`login`]: diagnoses failed logins.
+//! - [`keys`]: finds keys that need a passphrase.
+//! - [`completed_history`]: remembers refused logins and interactively authenticated connections.
 
-pub(crate) mod access;
+pub(crate) mod history;
 mod keys;
 pub(crate) mod login;
 mod master;
 pub mod options;
-mod user;
+mod plain;
 
 use std::os::fd::AsFd;
 use std::sync::Arc;
@@ -23,156 +30,164 @@ use std::time::Instant;
 
 use titan_config::cluster::{Control, Host};
 
-use crate::bootstrap::{self, Requirements};
-use crate::prompt::Turn;
-use crate::{BoxFuture, LaunchError, Launcher, Launching, Link, LinkGuard, Shell, StderrTail, child, complaints};
-use access::{Access, Refusal};
-use master::Master;
-use options::{Destination, UserConfig};
+use crate::bootstrap::{self, AgentSettings};
+use crate::prompt::TerminalLock;
+use crate::{
+    AgentLink, BoxFuture, HostShell, LaunchContext, LaunchError, Launcher, LinkGuard, StderrTail, child, ssh_errors,
+};
+use history::{LoginHistory, LoginRefusal};
+use master::SshMaster;
+use options::{SshEndpoint, SshUserConfig};
 
-/// Command that gives a shell under every login shell.
+/// The remote command that starts a POSIX shell, whatever the user's login shell is.
 const SHELL_COMMAND: &str = "exec /bin/sh";
 
-/// A host that is reached by ssh.
-pub(crate) struct Ssh {
-    name: String,
-    destination: Destination,
-    requirements: Requirements,
-    control: Control,
+/// Launches agents on a host over ssh.
+pub(crate) struct SshLauncher {
+    host_name: String,
+    destination: SshEndpoint,
+    settings: AgentSettings,
+    control_mode: Control,
 }
 
-impl Ssh {
-    pub(crate) fn new(host: &Host, control: Control) -> Self {
+impl SshLauncher {
+    pub(crate) fn new(host: &Host, control_mode: Control) -> Self {
         Self {
-            name: host.name.clone(),
-            destination: Destination::of(host),
-            requirements: Requirements::of(host),
-            control,
+            host_name: host.name.clone(),
+            destination: SshEndpoint::from_host(host),
+            settings: AgentSettings::from_host(host),
+            control_mode,
         }
     }
 
-    async fn open(&self, launching: &Launching) -> Result<Shell, LaunchError> {
+    async fn open_shell(&self, context: &LaunchContext) -> Result<HostShell, LaunchError> {
         let destination = &self.destination;
-        let options = &launching.ssh;
+        let options = &context.ssh;
         let config = destination.user_config(options).await?;
-        let access = Access::of(destination, options);
-        if self.control == Control::User {
-            return user::open(destination, config, launching).await;
+        let history = LoginHistory::for_destination(destination, options);
+        if self.control_mode == Control::User {
+            return plain::open_shell(destination, config, context).await;
         }
-        if let Some(master) = access.authenticated().await {
+        if let Some(master) = history.authenticated_master().await {
             return self.open_channel(master, &config, Instant::now()).await;
         }
-        let needed_master = access.needed_master();
-        if needed_master.is_some() && needed_master == destination.open_master(&config, options).await {
-            return user::join(destination, config, launching).await;
+        let required_master = history.required_master_pid();
+        if required_master.is_some() && required_master == destination.control_master_pid(&config, options).await {
+            return plain::open_shell_via_control_master(destination, config, context).await;
         }
-        let refusal = match access.refusal().await {
+        let refusal = match history.recent_refusal().await {
             Some(refusal) => refusal,
             None => {
-                let permit = launching.gates.enter(&config.gate(), options.max_logins).await;
-                let begun = Instant::now();
-                let started = Master::start(destination, config.clone(), launching).await;
+                let permit = context.login_limiter.acquire(&config.login_limit_key(), options.max_logins).await;
+                let started_at = Instant::now();
+                let result = SshMaster::start(destination, config.clone(), context).await;
                 drop(permit);
-                match started {
+                match result {
                     Ok(master) => {
-                        access.record_success();
-                        return self.open_channel(Arc::new(master), &config, begun).await;
+                        history.record_success();
+                        return self.open_channel(Arc::new(master), &config, started_at).await;
                     }
-                    Err(error) => access.refusal().await.ok_or(error)?,
+                    Err(error) => history.recent_refusal().await.ok_or(error)?,
                 }
             }
         };
-        if let Some(pid) = destination.open_master(&config, options).await {
-            access.record_needed_master(pid);
-            return user::join(destination, config, launching).await;
+        if let Some(pid) = destination.control_master_pid(&config, options).await {
+            history.record_required_master(pid);
+            return plain::open_shell_via_control_master(destination, config, context).await;
         }
-        let master = self.authenticate(&access, refusal, &config, launching).await?;
+        let master = self.authenticate(&history, refusal, &config, context).await?;
         self.open_channel(master, &config, Instant::now()).await
     }
 
-    /// Lets the user log in at the terminal.
+    /// Prompts the user to log in at the terminal after a non-interactive login was refused.
     async fn authenticate(
         &self,
-        access: &Access,
-        refusal: Refusal,
-        config: &UserConfig,
-        launching: &Launching,
-    ) -> Result<Arc<Master>, LaunchError> {
+        history: &LoginHistory,
+        refusal: LoginRefusal,
+        config: &SshUserConfig,
+        context: &LaunchContext,
+    ) -> Result<Arc<SshMaster>, LaunchError> {
         if !refusal.can_prompt || !config.allows_prompts() {
             return Err(refusal.error);
         }
-        let give_up = |refusal: Refusal| {
-            access.record_refusal(Refusal { can_prompt: false, ..refusal.clone() });
+        let fail_without_reprompt = |refusal: LoginRefusal| {
+            history.record_refusal(LoginRefusal { can_prompt: false, ..refusal.clone() });
             Err(refusal.error)
         };
-        let Some(turn) = Turn::wait().await else {
+        let Some(terminal_lock) = TerminalLock::acquire().await else {
             let hint =
                 Some("ssh did not ask for this host, because the prompt for another one was not answered".to_owned());
-            return give_up(Refusal { error: LaunchError { hint, ..refusal.error }, ..refusal });
+            return fail_without_reprompt(LoginRefusal { error: LaunchError { hint, ..refusal.error }, ..refusal });
         };
         // Another launch may have prompted for the same destination meanwhile.
-        if let Some(master) = access.authenticated().await {
+        if let Some(master) = history.authenticated_master().await {
             return Ok(master);
         }
-        let refusal = access.refusal().await.unwrap_or(refusal);
-        let Some(mut prompt) = refusal.can_prompt.then(|| turn.begin(&self.name)).flatten() else {
+        let refusal = history.recent_refusal().await.unwrap_or(refusal);
+        let Some(mut prompt) = refusal.can_prompt.then(|| terminal_lock.start_prompt(&self.host_name)).flatten() else {
             return Err(refusal.error);
         };
-        match Master::start_at(&mut prompt, &self.destination, config, &launching.ssh).await {
+        match SshMaster::start_interactive(&mut prompt, &self.destination, config, &context.ssh).await {
             Ok(master) => {
                 let master = Arc::new(master);
-                access.keep(Arc::clone(&master));
+                history.store_authenticated_master(Arc::clone(&master));
                 Ok(master)
             }
-            Err(error) => give_up(Refusal { error, ..refusal }),
+            Err(error) => fail_without_reprompt(LoginRefusal { error, ..refusal }),
         }
     }
 
     async fn open_channel(
         &self,
-        master: Arc<Master>,
-        config: &UserConfig,
-        begun: Instant,
-    ) -> Result<Shell, LaunchError> {
+        master: Arc<SshMaster>,
+        config: &SshUserConfig,
+        started_at: Instant,
+    ) -> Result<HostShell, LaunchError> {
         let session = Arc::new(openssh::Session::resume_mux(master.socket().into(), None));
         let mut command = session.arc_raw_command(SHELL_COMMAND);
         command.stdin(openssh::Stdio::piped()).stdout(openssh::Stdio::piped()).stderr(openssh::Stdio::piped());
-        let failed = |error: openssh::Error| complaints::explain(&self.destination.typed(), &chain(&error), "");
-        let mut child = command.spawn().await.map_err(failed)?;
+        let to_launch_error = |error: openssh::Error| {
+            ssh_errors::diagnose(&self.destination.to_cli_string(), &format_error_chain(&error), "")
+        };
+        let mut child = command.spawn().await.map_err(to_launch_error)?;
         let streams = child.stdin().take().zip(child.stdout().take()).zip(child.stderr().take());
         let ((stdin, stdout), stderr) = streams.expect("all three streams are piped");
-        child::widen([stdin.as_fd(), stdout.as_fd()]);
-        Ok(Shell {
+        child::enlarge_pipes([stdin.as_fd(), stdout.as_fd()]);
+        Ok(HostShell {
             reader: Box::new(stdout),
             writer: Box::new(stdin),
-            stderr: StderrTail::read(stderr),
-            guard: Box::new(SshGuard { child: Some(child), _master: master }),
-            sent: config.sent(),
-            login: begun.elapsed(),
-            begun,
-            permit: None,
-            login_by_ssh: None,
-            command: None,
+            stderr: StderrTail::capture(stderr),
+            guard: Box::new(SshChannelGuard { child: Some(child), _master: master }),
+            forwarded_env: config.forwarded_env(),
+            login_time: started_at.elapsed(),
+            started_at,
+            login_permit: None,
+            ssh_login: None,
+            host_command: None,
         })
     }
 }
 
-impl Launcher for Ssh {
-    fn launch<'a>(&'a self, launching: &'a Launching, rendezvous: &'a str) -> BoxFuture<'a, Result<Link, LaunchError>> {
-        Box::pin(bootstrap::start_agent(self.open(launching), &self.requirements, launching, rendezvous))
+impl Launcher for SshLauncher {
+    fn launch<'a>(
+        &'a self,
+        context: &'a LaunchContext,
+        rendezvous: &'a str,
+    ) -> BoxFuture<'a, Result<AgentLink, LaunchError>> {
+        Box::pin(bootstrap::start_agent(self.open_shell(context), &self.settings, context, rendezvous))
     }
 
-    fn shell<'a>(&'a self, launching: &'a Launching) -> BoxFuture<'a, Result<Shell, LaunchError>> {
-        Box::pin(self.open(launching))
+    fn shell<'a>(&'a self, context: &'a LaunchContext) -> BoxFuture<'a, Result<HostShell, LaunchError>> {
+        Box::pin(self.open_shell(context))
     }
 }
 
-struct SshGuard {
+struct SshChannelGuard {
     child: Option<openssh::Child<Arc<openssh::Session>>>,
-    _master: Arc<Master>,
+    _master: Arc<SshMaster>,
 }
 
-impl LinkGuard for SshGuard {
+impl LinkGuard for SshChannelGuard {
     fn closed(&mut self) -> BoxFuture<'_, bool> {
         Box::pin(async {
             let Some(child) = self.child.take() else { return true };
@@ -181,7 +196,7 @@ impl LinkGuard for SshGuard {
     }
 }
 
-fn chain(error: &dyn std::error::Error) -> String {
+fn format_error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut next = error.source();
     while let Some(cause) = next {

@@ -1,4 +1,4 @@
-//! Options for ssh, for both ways of using it, and the user's own configuration (`ssh -G`).
+//! Builds ssh's command-line arguments, and reads the user's ssh configuration through `ssh -G`.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -9,25 +9,29 @@ use std::process::Stdio;
 use titan_config::cluster::{Host, Reach, SshOptions, destination};
 
 use super::master;
-use crate::locale::{is_locale, own_variables};
-use crate::{LaunchError, child, complaints};
+use crate::locale::{is_locale_var, unicode_env_vars};
+use crate::{LaunchError, child, ssh_errors};
 
-/// Name of the program.
+/// The name of the ssh executable.
 pub const SSH: &str = "ssh";
-/// Default keepalive interval of a connection that the user has authenticated. ssh gives up after three.
-const KEEPALIVE_SECONDS: u32 = 15;
+/// The default keepalive interval of a connection that the user has authenticated. ssh disconnects after three
+/// unanswered keepalives.
+const KEEPALIVE_INTERVAL_SECS: u32 = 15;
 
-/// The user's own configuration for one destination, as `ssh -G` prints it. Options that this ssh doesn't know are missing.
+/// The user's effective configuration for one destination, as printed by `ssh -G`. Options that the installed ssh does
+/// not support are absent.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct UserConfig {
-    /// Names and values of options. Some options stand there more than once.
+pub struct SshUserConfig {
+    /// Option names and values. An option may occur more than once.
     values: Vec<(String, String)>,
 }
 
-/// Options that the user's configuration may set for other logins, and with which a command wouldn't run, or not be
-/// heard. ssh refuses an option that it doesn't know, and `IgnoreUnknown` would take the place of the user's own. So
-/// each is set only where ssh has told another value.
-const OVERRIDDEN: [(&str, &str); 5] = [
+/// The option values that Titan needs. With other values, the remote command would not run or its streams would be
+/// unusable.
+///
+/// Each option is set only if `ssh -G` reports a different value, because older versions of ssh reject unknown options.
+/// Passing `IgnoreUnknown` instead would replace the user's own setting.
+const REQUIRED_OPTIONS: [(&str, &str); 5] = [
     ("RemoteCommand", "none"),
     ("SessionType", "default"),
     ("StdinNull", "no"),
@@ -35,11 +39,11 @@ const OVERRIDDEN: [(&str, &str); 5] = [
     ("VisualHostKey", "no"),
 ];
 
-/// A destination, with the operations that need the `ssh` program.
+/// An ssh destination, extended with the operations that involve the `ssh` program.
 #[derive(Debug, Clone)]
-pub struct Destination(destination::Destination);
+pub struct SshEndpoint(destination::Destination);
 
-impl Deref for Destination {
+impl Deref for SshEndpoint {
     type Target = destination::Destination;
 
     fn deref(&self) -> &Self::Target {
@@ -47,155 +51,157 @@ impl Deref for Destination {
     }
 }
 
-impl Destination {
-    /// Returns the destination for a host that is reached by ssh.
-    pub fn of(host: &Host) -> Self {
+impl SshEndpoint {
+    /// Returns the destination of `host`, which must be an ssh host.
+    pub fn from_host(host: &Host) -> Self {
         let Reach::Ssh { destination, user, port } = &host.reach else {
             unreachable!("only hosts that are reached by ssh have an ssh launcher")
         };
         Self(destination::Destination { host: destination.clone(), user: user.clone(), port: *port })
     }
 
-    /// Returns what a person would type after `ssh`.
-    pub(crate) fn typed(&self) -> String {
+    /// Formats the destination as a user would pass it to `ssh`, such as `-p 2222 me@host`.
+    pub(crate) fn to_cli_string(&self) -> String {
         let user = self.user.as_ref().map(|user| format!("{user}@")).unwrap_or_default();
         let port = self.port.map(|port| format!("-p {port} ")).unwrap_or_default();
         format!("{port}{user}{}", self.host)
     }
 
-    /// Returns the arguments for a login that asks nothing, the destination last.
+    /// Returns the arguments for a non-interactive login. The destination comes last.
     pub fn arguments(&self, options: &SshOptions) -> Vec<OsString> {
         [vec!["-o".into(), "BatchMode=yes".into()], self.common_arguments(options)].concat()
     }
 
-    /// Returns the arguments for a login at the terminal, the destination last.
-    pub(super) fn interactive_arguments(&self, config: &UserConfig, options: &SshOptions) -> Vec<OsString> {
-        let first = [
+    /// Returns the arguments for a login at the terminal. The destination comes last.
+    pub(super) fn interactive_arguments(&self, config: &SshUserConfig, options: &SshOptions) -> Vec<OsString> {
+        let overrides = [
             config.asks_about_host_keys().then(|| "StrictHostKeyChecking=ask".to_owned()),
             // The connection timeout keeps running while a jump host prompts.
             config.has_proxy().then(|| format!("ConnectTimeout={}", options.start_timeout.as_secs() + 1)),
-            // This connection is reused, so it has to notice by itself that it is dead.
+            // This connection is long-lived, so it needs keepalives to detect a dead peer.
             (config.get("serveraliveinterval") == Some("0"))
-                .then(|| format!("ServerAliveInterval={KEEPALIVE_SECONDS}")),
+                .then(|| format!("ServerAliveInterval={KEEPALIVE_INTERVAL_SECS}")),
         ];
-        let first = first.into_iter().flatten().flat_map(|option| ["-o".to_owned(), option]);
-        first.chain(config.arguments()).map(OsString::from).chain(self.common_arguments(options)).collect()
+        let overrides = overrides.into_iter().flatten().flat_map(|option| ["-o".to_owned(), option]);
+        overrides.chain(config.arguments()).map(OsString::from).chain(self.common_arguments(options)).collect()
     }
 
     /// Returns the pid of the user's ControlMaster for this destination, if one is open.
-    pub(super) async fn open_master(&self, config: &UserConfig, options: &SshOptions) -> Option<u32> {
+    pub(super) async fn control_master_pid(&self, config: &SshUserConfig, options: &SshOptions) -> Option<u32> {
         config.get("controlpath")?;
         let arguments = config.arguments().into_iter().map(OsString::from).chain(self.arguments(options));
-        master::pid_of(arguments.collect()).await
+        master::query_master_pid(arguments.collect()).await
     }
 
     fn common_arguments(&self, options: &SshOptions) -> Vec<OsString> {
-        let mut words: Vec<OsString> = Vec::new();
-        let mut option = |flag: &str, value: OsString| words.extend([OsString::from(flag), value]);
-        let set = |key: &str, value: &dyn std::fmt::Display| OsString::from(format!("{key}={value}"));
-        // Reasons of failures are read from ssh's messages.
-        option("-o", "LogLevel=INFO".into());
-        // Forwardings in the user's configuration aren't meant for this login.
-        option("-o", "ClearAllForwardings=yes".into());
-        // `ClearAllForwardings` doesn't clear these. A forwarded X11 is a listener on the host, and a forwarded agent
-        // can be used by everybody who is root there.
-        option("-o", "ForwardX11=no".into());
-        option("-o", "ForwardAgent=no".into());
-        option("-o", "PermitLocalCommand=no".into());
-        option("-o", set("ConnectTimeout", &options.connect_timeout.as_secs().max(1)));
+        let mut args: Vec<OsString> = Vec::new();
+        let mut push_option = |flag: &str, value: OsString| args.extend([OsString::from(flag), value]);
+        let key_value = |key: &str, value: &dyn std::fmt::Display| OsString::from(format!("{key}={value}"));
+        // Failures are diagnosed from ssh's messages, so they must not be suppressed.
+        push_option("-o", "LogLevel=INFO".into());
+        // Port forwardings in the user's configuration are not meant for Titan's logins.
+        push_option("-o", "ClearAllForwardings=yes".into());
+        // `ClearAllForwardings` does not cover these. X11 forwarding opens a listener on the host, and agent forwarding
+        // exposes the user's keys to root on the host.
+        push_option("-o", "ForwardX11=no".into());
+        push_option("-o", "ForwardAgent=no".into());
+        push_option("-o", "PermitLocalCommand=no".into());
+        push_option("-o", key_value("ConnectTimeout", &options.connect_timeout.as_secs().max(1)));
         if let Some(interval) = options.server_alive_interval {
-            option("-o", set("ServerAliveInterval", &interval.as_secs().max(1)));
+            push_option("-o", key_value("ServerAliveInterval", &interval.as_secs().max(1)));
         }
-        if let Some(on) = options.compression {
-            option("-o", set("Compression", &if on { "yes" } else { "no" }));
+        if let Some(is_enabled) = options.compression {
+            push_option("-o", key_value("Compression", &if is_enabled { "yes" } else { "no" }));
         }
         if let Some(port) = self.port.or(options.port) {
-            option("-p", port.to_string().into());
+            push_option("-p", port.to_string().into());
         }
         if let Some(user) = self.user.as_ref().or(options.user.as_ref()) {
-            option("-l", user.into());
+            push_option("-l", user.into());
         }
         if let Some(file) = &options.keyfile {
-            option("-o", "IdentitiesOnly=yes".into());
-            option("-i", file.into());
+            push_option("-o", "IdentitiesOnly=yes".into());
+            push_option("-i", file.into());
         }
         if let Some(file) = &options.config_file {
-            option("-F", file.into());
+            push_option("-F", file.into());
         }
         if !options.jump_hosts.is_empty() {
             let hops: Vec<String> = options.jump_hosts.iter().map(ToString::to_string).collect();
-            option("-J", hops.join(",").into());
+            push_option("-J", hops.join(",").into());
         }
-        words.extend(["--".into(), OsString::from(&self.host)]);
-        words
+        args.extend(["--".into(), OsString::from(&self.host)]);
+        args
     }
 
-    /// Asks ssh for its configuration, without contacting anybody.
-    pub(crate) async fn user_config(&self, options: &SshOptions) -> Result<UserConfig, LaunchError> {
-        let mut command = child::detached(SSH);
-        // Without -N, ssh refuses a configuration that sends it to the background, even if it is only asked for it.
+    /// Reads the user's configuration for this destination, without connecting to it.
+    pub(crate) async fn user_config(&self, options: &SshOptions) -> Result<SshUserConfig, LaunchError> {
+        let mut command = child::detached_command(SSH);
+        // Without `-N`, ssh rejects a configuration with `ForkAfterAuthentication`, even for `-G`.
         command.args(["-G", "-N"]).args(self.common_arguments(options)).stdin(Stdio::null()).kill_on_drop(true);
-        let output = command.output().await.map_err(|error| LaunchError::no_program(SSH, &error))?;
+        let output = command.output().await.map_err(|error| LaunchError::spawn_failed(SSH, &error))?;
         if !output.status.success() {
-            return Err(complaints::explain(&self.typed(), &String::from_utf8_lossy(&output.stderr), ""));
+            return Err(ssh_errors::diagnose(&self.to_cli_string(), &String::from_utf8_lossy(&output.stderr), ""));
         }
-        Ok(UserConfig::parse(&String::from_utf8_lossy(&output.stdout)))
+        Ok(SshUserConfig::parse(&String::from_utf8_lossy(&output.stdout)))
     }
 }
 
-impl UserConfig {
+impl SshUserConfig {
     fn parse(text: &str) -> Self {
         let pairs = text.lines().filter_map(|line| line.split_once(' '));
         Self { values: pairs.map(|(key, value)| (key.to_lowercase(), value.to_owned())).collect() }
     }
 
-    fn all<'a>(&'a self, key: &'a str) -> impl Iterator<Item = &'a str> {
+    fn get_all<'a>(&'a self, key: &'a str) -> impl Iterator<Item = &'a str> {
         self.values.iter().filter(move |(name, _)| name == key).map(|(_, value)| value.as_str())
     }
 
     fn get<'a>(&'a self, key: &'a str) -> Option<&'a str> {
-        self.all(key).next().filter(|value| *value != "none")
+        self.get_all(key).next().filter(|value| *value != "none")
     }
 
-    /// Returns the options that follow from the configuration, to be put before those of [`Destination::arguments`].
+    /// Returns the options that override this configuration. They must precede [`SshEndpoint::arguments`].
     pub(crate) fn arguments(&self) -> Vec<String> {
-        let is_other = |(name, value): &&(&str, &str)| {
-            self.all(&name.to_lowercase()).next().is_some_and(|theirs| !theirs.eq_ignore_ascii_case(value))
+        let needs_override = |(name, value): &&(&str, &str)| {
+            self.get_all(&name.to_lowercase()).next().is_some_and(|user_value| !user_value.eq_ignore_ascii_case(value))
         };
-        let overridden = OVERRIDDEN.iter().filter(is_other).map(|(name, value)| format!("{name}={value}"));
-        let checking = format!("StrictHostKeyChecking={}", self.host_key_checking());
-        overridden.chain([checking]).flat_map(|option| ["-o".to_owned(), option]).collect()
+        let overrides = REQUIRED_OPTIONS.iter().filter(needs_override).map(|(name, value)| format!("{name}={value}"));
+        let host_key_option = format!("StrictHostKeyChecking={}", self.host_key_checking());
+        overrides.chain([host_key_option]).flat_map(|option| ["-o".to_owned(), option]).collect()
     }
 
-    /// Returns the variables of this process that ssh is to send (`SendEnv`). An sshd takes few of them unless it is
-    /// told to, but whoever has a shell there may set them. Variables of the locale are left to
-    /// [`Locale`](crate::Locale).
-    pub(crate) fn sent(&self) -> BTreeMap<String, String> {
-        self.sent_of(own_variables())
+    /// Returns the environment variables that match the user's `SendEnv` patterns.
+    ///
+    /// The start script exports these variables, because sshd accepts few of them by default. Locale variables are
+    /// excluded, because [`TaskLocale`](crate::TaskLocale) handles them. Bypassing sshd's filter is safe: any user with
+    /// a shell can set the same variables.
+    pub(crate) fn forwarded_env(&self) -> BTreeMap<String, String> {
+        self.filter_forwarded_env(unicode_env_vars())
     }
 
-    fn sent_of(&self, variables: impl IntoIterator<Item = (String, String)>) -> BTreeMap<String, String> {
-        // A pattern of only `*` and `?` is left out, since it would send everything, this machine's PATH and HOME too.
+    fn filter_forwarded_env(&self, variables: impl IntoIterator<Item = (String, String)>) -> BTreeMap<String, String> {
+        // Ignore patterns that consist only of wildcards, since they would also forward the local `PATH` and `HOME`.
         let patterns: Vec<&str> =
-            self.all("sendenv").filter(|pattern| !pattern.trim_matches(['*', '?']).is_empty()).collect();
-        let is_sent = |(name, _): &(String, String)| {
-            !is_locale(name)
-                && is_variable(name)
-                && patterns.iter().any(|pattern| matches(pattern.as_bytes(), name.as_bytes()))
+            self.get_all("sendenv").filter(|pattern| !pattern.trim_matches(['*', '?']).is_empty()).collect();
+        let is_forwarded = |(name, _): &(String, String)| {
+            !is_locale_var(name)
+                && is_valid_variable_name(name)
+                && patterns.iter().any(|pattern| glob_matches(pattern.as_bytes(), name.as_bytes()))
         };
-        variables.into_iter().filter(is_sent).collect()
+        variables.into_iter().filter(is_forwarded).collect()
     }
 
-    /// Returns how host keys are checked: strictly, unless the user's own configuration says otherwise. `ask` counts as
-    /// strict, since this login cannot prompt.
+    /// Returns the value for `StrictHostKeyChecking`: `yes`, unless the user's configuration relaxes it. `ask` is
+    /// treated as `yes`, because this login cannot prompt.
     fn host_key_checking(&self) -> &str {
         match self.get("stricthostkeychecking") {
-            Some(theirs @ ("accept-new" | "no" | "off" | "false")) => theirs,
+            Some(user_value @ ("accept-new" | "no" | "off" | "false")) => user_value,
             _ => "yes",
         }
     }
 
-    /// Returns false if the user's configuration sets `BatchMode`.
+    /// Returns `false` if the user's configuration enables `BatchMode`.
     pub(super) fn allows_prompts(&self) -> bool {
         self.get("batchmode") != Some("yes")
     }
@@ -210,22 +216,23 @@ impl UserConfig {
             Some(rest) => Some(std::env::home_dir()?.join(rest)),
             None => Some(path.into()),
         };
-        self.all("identityfile").filter_map(expand).collect()
+        self.get_all("identityfile").filter_map(expand).collect()
     }
 
-    /// True if the way leads through another host or program.
+    /// Returns `true` if the connection goes through a jump host or proxy command.
     pub(crate) fn has_proxy(&self) -> bool {
         self.get("proxyjump").or(self.get("proxycommand")).is_some()
     }
 
-    /// Returns the hosts that the way leads through, in order.
-    pub(crate) fn hops(&self) -> Vec<Destination> {
+    /// Returns the jump hosts in connection order.
+    pub(crate) fn jump_hosts(&self) -> Vec<SshEndpoint> {
         let hops = self.get("proxyjump").into_iter().flat_map(|hops| hops.split(','));
-        hops.map_while(|hop| destination::Destination::parse(hop).ok()).map(Destination).collect()
+        hops.map_while(|hop| destination::Destination::parse(hop).ok()).map(SshEndpoint).collect()
     }
 
-    /// Names the sshd whose logins are counted: that of the first jump host, or of the host itself.
-    pub(crate) fn gate(&self) -> String {
+    /// Identifies the sshd whose login limit applies: that of the first jump host, the proxy command or the host
+    /// itself.
+    pub(crate) fn login_limit_key(&self) -> String {
         if let Some(hops) = self.get("proxyjump") {
             return format!("jump {}", hops.split(',').next().unwrap_or(hops));
         }
@@ -237,19 +244,23 @@ impl UserConfig {
     }
 }
 
-/// True if a shell can set a variable of that name.
-fn is_variable(name: &str) -> bool {
+/// Returns `true` if `name` is a valid shell variable name.
+fn is_valid_variable_name(name: &str) -> bool {
     !name.starts_with(|c: char| c.is_ascii_digit())
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
 }
 
-/// True if a name matches a pattern of ssh: `*` stands for any characters, `?` for one.
-fn matches(pattern: &[u8], name: &[u8]) -> bool {
+/// Returns `true` if `name` matches an ssh pattern, in which `*` matches any number of characters and `?` matches one.
+fn glob_matches(pattern: &[u8], name: &[u8]) -> bool {
     match (pattern.split_first(), name.split_first()) {
         (None, None) => true,
-        (Some((b'*', rest)), None) => matches(rest, name),
-        (Some((b'*', rest)), Some((_, after))) => matches(rest, name) || matches(pattern, after),
-        (Some((one, rest)), Some((first, after))) => (*one == b'?' || one == first) && matches(rest, after),
+        (Some((b'*', pattern_rest)), None) => glob_matches(pattern_rest, name),
+        (Some((b'*', pattern_rest)), Some((_, name_rest))) => {
+            glob_matches(pattern_rest, name) || glob_matches(pattern, name_rest)
+        }
+        (Some((pattern_byte, pattern_rest)), Some((name_byte, name_rest))) => {
+            (*pattern_byte == b'?' || pattern_byte == name_byte) && glob_matches(pattern_rest, name_rest)
+        }
         _ => false,
     }
 }
@@ -259,58 +270,65 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_behind_one_jump_host_share_a_gate() {
-        let behind = |name: &str| UserConfig::parse(&format!("hostname {name}\nport 22\nproxyjump me@hop,b\n")).gate();
-        assert_eq!(behind("a"), "jump me@hop");
-        assert_eq!(behind("a"), behind("b"));
-        assert_eq!(UserConfig::parse("hostname a\nport 22\nproxyjump none\n").gate(), "a:22");
-    }
-
-    #[test]
-    fn what_would_break_a_login_is_overridden_where_ssh_knows_it() {
-        let with = |text: &str| UserConfig::parse(text).arguments().join(" ");
-        let usual = "-o StrictHostKeyChecking=yes";
-        assert_eq!(with("sessiontype default\nstdinnull no\nforkafterauthentication no\nvisualhostkey no\n"), usual);
-        let breaking = "sessiontype none\nstdinnull yes\nforkafterauthentication yes\nremotecommand tmux attach\n";
-        let overridden = "-o RemoteCommand=none -o SessionType=default -o StdinNull=no -o ForkAfterAuthentication=no";
-        assert_eq!(with(breaking), format!("{overridden} {usual}"));
-        assert_eq!(with("hostname a\n"), usual, "an older ssh is told nothing that it doesn't know");
-    }
-
-    #[test]
-    fn variables_that_ssh_would_send_are_known_but_never_all_of_them() {
-        let sent = |patterns: &str| {
-            let own = ["PATH", "LC_TIME", "GIT_AUTHOR", "GIT_", "EDITOR", "BASH_FUNC_x%%"]
-                .map(|name| (name.to_owned(), "1".to_owned()));
-            UserConfig::parse(patterns).sent_of(own).into_keys().collect::<Vec<_>>().join(" ")
+    fn hosts_behind_one_jump_host_share_login_limit() {
+        let key_behind_jump_host = |name: &str| {
+            SshUserConfig::parse(&format!("hostname {name}\nport 22\nproxyjump me@hop,b\n")).login_limit_key()
         };
-        assert_eq!(sent("sendenv LANG\nsendenv LC_*\n"), "");
-        assert_eq!(sent("sendenv GIT_*\nsendenv ED?TOR\n"), "EDITOR GIT_ GIT_AUTHOR");
-        assert_eq!(sent("sendenv *\nsendenv BASH_*\n"), "");
+        assert_eq!(key_behind_jump_host("a"), "jump me@hop");
+        assert_eq!(key_behind_jump_host("a"), key_behind_jump_host("b"));
+        assert_eq!(SshUserConfig::parse("hostname a\nport 22\nproxyjump none\n").login_limit_key(), "a:22");
     }
 
     #[test]
-    fn the_hosts_on_the_way_are_known_as_they_are_typed() {
-        let hops = UserConfig::parse("proxyjump me@gamma:2222,b\n").hops();
-        assert_eq!(hops.iter().map(Destination::typed).collect::<Vec<_>>(), ["-p 2222 me@gamma", "b"]);
-        assert!(UserConfig::parse("proxyjump none\n").hops().is_empty());
+    fn overrides_conflicting_options_only_if_ssh_supports_them() {
+        let arguments_for = |text: &str| SshUserConfig::parse(text).arguments().join(" ");
+        let default_args = "-o StrictHostKeyChecking=yes";
+        assert_eq!(
+            arguments_for("sessiontype default\nstdinnull no\nforkafterauthentication no\nvisualhostkey no\n"),
+            default_args
+        );
+        let conflicting_config =
+            "sessiontype none\nstdinnull yes\nforkafterauthentication yes\nremotecommand tmux attach\n";
+        let override_args =
+            "-o RemoteCommand=none -o SessionType=default -o StdinNull=no -o ForkAfterAuthentication=no";
+        assert_eq!(arguments_for(conflicting_config), format!("{override_args} {default_args}"));
+        assert_eq!(arguments_for("hostname a\n"), default_args, "an older ssh must not receive unsupported options");
     }
 
     #[test]
-    fn nothing_is_forwarded_whatever_the_configuration_says() {
-        let destination = Destination(destination::Destination { host: "a".to_owned(), user: None, port: None });
-        let words = destination.arguments(&SshOptions::default());
+    fn forwards_send_env_matches_except_locale_and_catch_all() {
+        let forwarded_names = |patterns: &str| {
+            let env = ["PATH", "LC_TIME", "GIT_AUTHOR", "GIT_", "EDITOR", "BASH_FUNC_x%%"]
+                .map(|name| (name.to_owned(), "1".to_owned()));
+            SshUserConfig::parse(patterns).filter_forwarded_env(env).into_keys().collect::<Vec<_>>().join(" ")
+        };
+        assert_eq!(forwarded_names("sendenv LANG\nsendenv LC_*\n"), "");
+        assert_eq!(forwarded_names("sendenv GIT_*\nsendenv ED?TOR\n"), "EDITOR GIT_ GIT_AUTHOR");
+        assert_eq!(forwarded_names("sendenv *\nsendenv BASH_*\n"), "");
+    }
+
+    #[test]
+    fn parses_jump_hosts_from_proxy_jump() {
+        let hops = SshUserConfig::parse("proxyjump me@gamma:2222,b\n").jump_hosts();
+        assert_eq!(hops.iter().map(SshEndpoint::to_cli_string).collect::<Vec<_>>(), ["-p 2222 me@gamma", "b"]);
+        assert!(SshUserConfig::parse("proxyjump none\n").jump_hosts().is_empty());
+    }
+
+    #[test]
+    fn arguments_disable_all_forwarding() {
+        let destination = SshEndpoint(destination::Destination { host: "a".to_owned(), user: None, port: None });
+        let args = destination.arguments(&SshOptions::default());
         for option in ["ClearAllForwardings=yes", "ForwardX11=no", "ForwardAgent=no", "PermitLocalCommand=no"] {
-            assert!(words.windows(2).any(|pair| pair[0] == "-o" && pair[1] == option), "{option}");
+            assert!(args.windows(2).any(|pair| pair[0] == "-o" && pair[1] == option), "{option}");
         }
     }
 
     #[test]
-    fn host_keys_are_strict_unless_the_user_says_otherwise() {
-        let with = |value: &str| UserConfig::parse(&format!("stricthostkeychecking {value}\n"));
-        assert_eq!(with("ask").host_key_checking(), "yes");
-        assert_eq!(with("true").host_key_checking(), "yes");
-        assert_eq!(with("accept-new").host_key_checking(), "accept-new");
-        assert_eq!(with("false").host_key_checking(), "false");
+    fn host_key_checking_is_strict_unless_user_relaxes_it() {
+        let config_with = |value: &str| SshUserConfig::parse(&format!("stricthostkeychecking {value}\n"));
+        assert_eq!(config_with("ask").host_key_checking(), "yes");
+        assert_eq!(config_with("true").host_key_checking(), "yes");
+        assert_eq!(config_with("accept-new").host_key_checking(), "accept-new");
+        assert_eq!(config_with("false").host_key_checking(), "false");
     }
 }

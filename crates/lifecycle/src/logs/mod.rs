@@ -1,104 +1,106 @@
-//! Writes `--results` and `--joblog`, whichever front end receives the results.
+//! Writes the `--results` directory and the `--joblog` file, independently of the front end.
 
 pub mod joblog;
-pub mod record;
 pub mod results;
+pub mod task_json;
 
 use std::io::{self, Write};
 
-use kernels::Piece;
-use titan_engine::run::Ready;
-use titan_engine::sinks::Reporter;
+use kernels::PreviewPatch;
+use titan_engine::run::PreparedBatch;
+use titan_engine::sinks::ResultReporter;
 use titan_engine::sinks::backlog::BacklogLimits;
 use titan_engine::sinks::print::Console;
 use titan_engine::sinks::record::TaskRecord;
-use titan_manager::Lifecycle;
+use titan_manager::TaskLifecycle;
 use titan_proto::id::JobId;
 use titan_store::spool::Spool;
 
 use joblog::JobLog;
-use results::ResultsFolder;
+use results::ResultsDir;
 
-/// What happens to existing logs.
+/// How existing logs are treated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogMode {
     Replace,
-    /// A new batch adds to the logs of another one.
+    /// A new batch appends to the logs of another batch.
     Append,
-    /// The batch continues its own logs.
+    /// A resumed batch continues its own logs.
     Resume,
 }
 
-pub(crate) struct Logs {
-    batch: String,
-    results: Option<ResultsFolder>,
+pub(crate) struct TaskLogs {
+    batch_id: String,
+    results: Option<ResultsDir>,
     joblog: Option<JobLog>,
 }
 
-impl Logs {
-    pub(crate) fn open(ready: &Ready<'_>, mode: LogMode) -> io::Result<Self> {
-        let batch = ready.batch();
-        let results = batch.printing.results.as_ref().map(|path| {
-            let path = batch.folder.join(path);
+impl TaskLogs {
+    pub(crate) fn open(prepared: &PreparedBatch<'_>, mode: LogMode) -> io::Result<Self> {
+        let batch = prepared.batch();
+        let results = batch.output.results_dir.as_ref().map(|path| {
+            let path = batch.working_dir.join(path);
             match mode {
-                LogMode::Replace => ResultsFolder::create(&path, ready.total()),
-                _ => ResultsFolder::resume(&path, ready.total(), &ready.past().told(JobId(0))),
+                LogMode::Replace => ResultsDir::create(&path, prepared.total_tasks()),
+                _ => {
+                    ResultsDir::resume(&path, prepared.total_tasks(), &prepared.recovered().reported_indexes(JobId(0)))
+                }
             }
         });
-        let joblog = batch.printing.joblog.as_ref().map(|path| {
-            let path = batch.folder.join(path);
+        let joblog = batch.output.joblog_path.as_ref().map(|path| {
+            let path = batch.working_dir.join(path);
             match mode {
                 LogMode::Replace => JobLog::create(&path),
-                LogMode::Append => JobLog::add_to(&path),
+                LogMode::Append => JobLog::open_append(&path),
                 LogMode::Resume => JobLog::resume(&path),
             }
         });
         Ok(Self {
-            batch: ready.directory().id().to_string(),
+            batch_id: prepared.directory().id().to_string(),
             results: results.transpose()?,
             joblog: joblog.transpose()?,
         })
     }
 
-    /// Returns a reporter that also logs each task that has run.
-    pub(crate) fn around(self, inner: Box<dyn Reporter>) -> Box<dyn Reporter> {
+    /// Wraps `inner` in a reporter that also logs every task that was not cancelled.
+    pub(crate) fn wrap(self, inner: Box<dyn ResultReporter>) -> Box<dyn ResultReporter> {
         Box::new(LoggingReporter { logs: self, inner })
     }
 }
 
 struct LoggingReporter {
-    logs: Logs,
-    inner: Box<dyn Reporter>,
+    logs: TaskLogs,
+    inner: Box<dyn ResultReporter>,
 }
 
-impl Reporter for LoggingReporter {
-    fn prepare(&mut self, record: &TaskRecord, spool: &Spool) -> io::Result<Option<Vec<u8>>> {
-        if let Some(results) = self.logs.results.as_mut().filter(|_| record.end.state != Lifecycle::Cancelled) {
-            results.put(&self.logs.batch, record, spool)?;
+impl ResultReporter for LoggingReporter {
+    fn prepare_output(&mut self, record: &TaskRecord, spool: &Spool) -> io::Result<Option<Vec<u8>>> {
+        if let Some(results) = self.logs.results.as_mut().filter(|_| record.outcome.state != TaskLifecycle::Cancelled) {
+            results.write_task(&self.logs.batch_id, record, spool)?;
         }
-        self.inner.prepare(record, spool)
+        self.inner.prepare_output(record, spool)
     }
 
-    fn ended(&mut self, record: &TaskRecord, spool: &Spool) -> io::Result<()> {
-        self.inner.ended(record, spool)?;
-        let joblog = self.logs.joblog.as_mut().filter(|_| record.end.state != Lifecycle::Cancelled);
-        joblog.map_or(Ok(()), |joblog| joblog.put(record, written_bytes(record, spool)?))
+    fn on_task_finished(&mut self, record: &TaskRecord, spool: &Spool) -> io::Result<()> {
+        self.inner.on_task_finished(record, spool)?;
+        let joblog = self.logs.joblog.as_mut().filter(|_| record.outcome.state != TaskLifecycle::Cancelled);
+        joblog.map_or(Ok(()), |joblog| joblog.write_task(record, count_output_bytes(record, spool)?))
     }
 
     fn stdout(&self) -> io::Result<Box<dyn Write + Send>> {
         self.inner.stdout()
     }
 
-    fn room_for_picture(&self) -> Option<(u32, u32)> {
-        self.inner.room_for_picture()
+    fn preview_size(&self) -> Option<(u32, u32)> {
+        self.inner.preview_size()
     }
 
-    fn show(&mut self, piece: Piece) {
-        self.inner.show(piece);
+    fn show_preview(&mut self, patch: PreviewPatch) {
+        self.inner.show_preview(patch);
     }
 
-    fn console(&mut self) -> Option<(Box<dyn Console>, BacklogLimits)> {
-        self.inner.console()
+    fn take_console(&mut self) -> Option<(Box<dyn Console>, BacklogLimits)> {
+        self.inner.take_console()
     }
 
     fn can_deliver_later(&self) -> bool {
@@ -107,9 +109,9 @@ impl Reporter for LoggingReporter {
 }
 
 /// Counts the bytes that a task wrote to stdout and stderr.
-fn written_bytes(record: &TaskRecord, spool: &Spool) -> io::Result<u64> {
+fn count_output_bytes(record: &TaskRecord, spool: &Spool) -> io::Result<u64> {
     let mut total = 0;
-    record.each_piece(spool, |_, bytes| {
+    record.for_each_output_chunk(spool, |_, bytes| {
         total += bytes.len() as u64;
         Ok(())
     })?;

@@ -1,139 +1,144 @@
-//! `--results DIR`: a folder with the output of each task that ran, and a table of all of them. Each task is there once: if an earlier
-//! titan process wrote something of a task and hadn't reported its end, it is written anew.
+//! `--results DIR`: a subdirectory with the output of each executed task, and a CSV table of all tasks.
+//!
+//! Each task appears exactly once. If an earlier process wrote a task's results but did not journal the report, they
+//! are rewritten.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use titan_collections::{SortedMap, SortedSet};
-use titan_config::paths::named;
+use titan_config::paths::error_with_path;
 use titan_engine::sinks::record::TaskRecord;
-use titan_proto::capture::Channel;
-use titan_store::disk::{sync_files, sync_folders_of};
+use titan_proto::capture::CaptureChannel;
+use titan_store::disk::{sync_files, sync_parent_dirs};
 use titan_store::spool::Spool;
 
-use super::record::object;
+use super::task_json::json_object;
 
-const TABLE: &str = "results.csv";
-const NEW_TABLE: &str = ".results.csv.new";
+const TABLE_FILE: &str = "results.csv";
+const TEMP_TABLE_FILE: &str = ".results.csv.new";
 const HEADER: &str = "seq,state,host,exit,signal,started,seconds,attempts,command,values\n";
-/// Digits in the name of a task's folder if the number of tasks isn't known. The ten-millionth task gets one more.
-const UNKNOWN_DIGITS: usize = 7;
+/// Width of the zero-padded task directory names if the task count is unknown. Larger numbers get longer names.
+const DEFAULT_DIGITS: usize = 7;
 
-/// The open results folder of a batch.
-pub struct ResultsFolder {
+/// The open results directory of a batch.
+pub struct ResultsDir {
     path: PathBuf,
     table: File,
     digits: usize,
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum UnusableDirectory {
+pub enum ResultsDirError {
     #[error("{} is not empty and may contain files from another batch", .0.display())]
     NotEmpty(PathBuf),
     #[error("{}: {source}", path.display())]
     Unreadable { path: PathBuf, source: io::Error },
 }
 
-/// Checks whether a folder can be used: it must be new or empty, except for a table that nobody has finished.
-pub fn check(path: &Path) -> Result<(), UnusableDirectory> {
-    let is_begun = |entry: io::Result<fs::DirEntry>| entry.is_ok_and(|entry| entry.file_name() == NEW_TABLE);
-    match fs::read_dir(path).map(|mut entries| entries.all(is_begun)) {
+/// Checks that a directory is missing or empty. A leftover temporary table is ignored.
+pub fn check(path: &Path) -> Result<(), ResultsDirError> {
+    let is_temp_table = |entry: io::Result<fs::DirEntry>| entry.is_ok_and(|entry| entry.file_name() == TEMP_TABLE_FILE);
+    match fs::read_dir(path).map(|mut entries| entries.all(is_temp_table)) {
         Ok(true) => Ok(()),
-        Ok(false) => Err(UnusableDirectory::NotEmpty(path.to_owned())),
+        Ok(false) => Err(ResultsDirError::NotEmpty(path.to_owned())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(source) => Err(UnusableDirectory::Unreadable { path: path.to_owned(), source }),
+        Err(source) => Err(ResultsDirError::Unreadable { path: path.to_owned(), source }),
     }
 }
 
-impl ResultsFolder {
-    /// Makes the folder. The number of tasks, if it is known, decides how long the names in it are.
-    pub fn create(path: &Path, tasks: Option<u64>) -> io::Result<Self> {
-        fs::create_dir_all(path).map_err(|error| named(path, &error))?;
-        let table = begin_table(path)?;
-        // If two titan processes find the folder empty, only one gets the lock. The lock stays with the table when that is renamed.
-        let is_ours = table.try_lock().is_ok() && check(path).is_ok();
-        if !is_ours {
+impl ResultsDir {
+    /// Creates the directory. `task_count`, if known, determines the width of the task directory names.
+    pub fn create(path: &Path, task_count: Option<u64>) -> io::Result<Self> {
+        fs::create_dir_all(path).map_err(|error| error_with_path(path, &error))?;
+        let table = open_temp_table(path)?;
+        // If two processes both find the directory empty, only one gets the lock. The lock survives the renaming of the
+        // table.
+        let has_lock = table.try_lock().is_ok() && check(path).is_ok();
+        if !has_lock {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
                 format!("--results: another titan process is writing to {}", path.display()),
             ));
         }
-        Self::begin(path, HEADER.as_bytes(), tasks, table)
+        Self::initialize(path, HEADER.as_bytes(), task_count, table)
     }
 
-    /// Opens the folder of a resumed batch. The rows of the tasks in `told` stay.
-    pub fn resume(path: &Path, tasks: Option<u64>, told: &SortedSet<u32>) -> io::Result<Self> {
-        fs::create_dir_all(path).map_err(|error| named(path, &error))?;
-        let before = fs::read(path.join(TABLE)).unwrap_or_default();
+    /// Opens the directory of a resumed batch, keeping only the rows of the tasks in `reported_indexes`.
+    pub fn resume(path: &Path, task_count: Option<u64>, reported_indexes: &SortedSet<u32>) -> io::Result<Self> {
+        fs::create_dir_all(path).map_err(|error| error_with_path(path, &error))?;
+        let old_table = fs::read(path.join(TABLE_FILE)).unwrap_or_default();
         let mut rows: SortedMap<u32, &[u8]> = SortedMap::new();
-        for row in rows_of(&before) {
-            let number = row.split(|byte| *byte == b',').next().and_then(|number| std::str::from_utf8(number).ok());
-            let index = number.and_then(|number| number.parse::<u32>().ok()).and_then(|number| number.checked_sub(1));
-            rows.extend(index.filter(|index| told.contains(index)).map(|index| (index, row)));
+        for row in split_rows(&old_table) {
+            let sequence =
+                row.split(|byte| *byte == b',').next().and_then(|sequence| std::str::from_utf8(sequence).ok());
+            let index =
+                sequence.and_then(|sequence| sequence.parse::<u32>().ok()).and_then(|sequence| sequence.checked_sub(1));
+            rows.extend(index.filter(|index| reported_indexes.contains(index)).map(|index| (index, row)));
         }
         let rows: Vec<&[u8]> = std::iter::once(HEADER.as_bytes()).chain(rows.into_values()).collect();
-        Self::begin(path, &rows.concat(), tasks, begin_table(path)?)
+        Self::initialize(path, &rows.concat(), task_count, open_temp_table(path)?)
     }
 
-    fn begin(path: &Path, rows: &[u8], tasks: Option<u64>, mut file: File) -> io::Result<Self> {
-        let table = path.join(TABLE);
-        let mut begin = || {
+    fn initialize(path: &Path, rows: &[u8], task_count: Option<u64>, mut file: File) -> io::Result<Self> {
+        let table_path = path.join(TABLE_FILE);
+        let mut install_table = || {
             file.set_len(0)?;
             file.write_all(rows)?;
             titan_platform::fs::sync(&file)?;
-            fs::rename(path.join(NEW_TABLE), &table)
+            fs::rename(path.join(TEMP_TABLE_FILE), &table_path)
         };
-        begin().map_err(|error| named(&table, &error))?;
-        let digits = tasks.map_or(UNKNOWN_DIGITS, |tasks| tasks.to_string().len());
+        install_table().map_err(|error| error_with_path(&table_path, &error))?;
+        let digits = task_count.map_or(DEFAULT_DIGITS, |task_count| task_count.to_string().len());
         Ok(Self { path: path.to_owned(), table: file, digits })
     }
 
-    /// Writes the output and the row of a task that ran. They are on the disk when this returns.
-    pub fn put(&mut self, batch: &str, record: &TaskRecord, spool: &Spool) -> io::Result<()> {
-        let folder = self.path.join(format!("{:0digits$}", record.sequence(), digits = self.digits));
-        if let Err(error) = fs::remove_dir_all(&folder)
+    /// Writes the output and the table row of an executed task, and syncs them to disk.
+    pub fn write_task(&mut self, batch_id: &str, record: &TaskRecord, spool: &Spool) -> io::Result<()> {
+        let task_dir = self.path.join(format!("{:0digits$}", record.number(), digits = self.digits));
+        if let Err(error) = fs::remove_dir_all(&task_dir)
             && error.kind() != io::ErrorKind::NotFound
         {
-            return Err(named(&folder, &error));
+            return Err(error_with_path(&task_dir, &error));
         }
-        fs::create_dir(&folder).map_err(|error| named(&folder, &error))?;
-        let mut stdout = File::create(folder.join("stdout"))?;
-        let mut stderr = File::create(folder.join("stderr"))?;
+        fs::create_dir(&task_dir).map_err(|error| error_with_path(&task_dir, &error))?;
+        let mut stdout = File::create(task_dir.join("stdout"))?;
+        let mut stderr = File::create(task_dir.join("stderr"))?;
         record
-            .each_piece(spool, |channel, bytes| match channel {
-                Channel::Stdout => stdout.write_all(bytes),
+            .for_each_output_chunk(spool, |channel, bytes| match channel {
+                CaptureChannel::Stdout => stdout.write_all(bytes),
                 _ => stderr.write_all(bytes),
             })
-            .map_err(|error| named(&folder, &error))?;
-        let object = titan_engine::json::line("task", object(record, batch));
-        let path = folder.join("task.json");
-        fs::write(&path, object + "\n").map_err(|error| named(&path, &error))?;
-        let table = self.path.join(TABLE);
-        self.table.write_all(&row(record)).map_err(|error| named(&table, &error))?;
-        let written = [folder.join("stdout"), folder.join("stderr"), path, table];
-        sync_files(&written).and_then(|()| sync_folders_of(&[written[0].clone(), folder]))
+            .map_err(|error| error_with_path(&task_dir, &error))?;
+        let json = titan_engine::json::format_line("task", json_object(record, batch_id));
+        let json_path = task_dir.join("task.json");
+        fs::write(&json_path, json + "\n").map_err(|error| error_with_path(&json_path, &error))?;
+        let table_path = self.path.join(TABLE_FILE);
+        self.table.write_all(&task_row(record)).map_err(|error| error_with_path(&table_path, &error))?;
+        let written_paths = [task_dir.join("stdout"), task_dir.join("stderr"), json_path, table_path];
+        sync_files(&written_paths).and_then(|()| sync_parent_dirs(&[written_paths[0].clone(), task_dir]))
     }
 }
 
-/// Opens a folder's table under its temporary name. What a killed titan process has left there is still in it.
-fn begin_table(folder: &Path) -> io::Result<File> {
-    let path = folder.join(NEW_TABLE);
-    let opened = File::options().write(true).create(true).truncate(false).open(&path);
-    opened.map_err(|error| named(&path, &error))
+/// Opens the table under its temporary name, without truncating any content left by a killed process.
+fn open_temp_table(dir: &Path) -> io::Result<File> {
+    let path = dir.join(TEMP_TABLE_FILE);
+    let result = File::options().write(true).create(true).truncate(false).open(&path);
+    result.map_err(|error| error_with_path(&path, &error))
 }
 
 /// Returns the complete rows of a table, without its header.
-fn rows_of(table: &[u8]) -> Vec<&[u8]> {
+fn split_rows(table: &[u8]) -> Vec<&[u8]> {
     let mut rows = Vec::new();
-    let mut begin = 0;
+    let mut row_start = 0;
     let mut in_quotes = false;
-    for (at, byte) in table.iter().enumerate() {
+    for (offset, byte) in table.iter().enumerate() {
         match byte {
             b'"' => in_quotes = !in_quotes,
             b'\n' if !in_quotes => {
-                rows.push(&table[begin..=at]);
-                begin = at + 1;
+                rows.push(&table[row_start..=offset]);
+                row_start = offset + 1;
             }
             _ => {}
         }
@@ -141,34 +146,34 @@ fn rows_of(table: &[u8]) -> Vec<&[u8]> {
     rows.split_off(rows.len().min(1))
 }
 
-fn row(record: &TaskRecord) -> Vec<u8> {
-    let number = |number: Option<i32>| number.map(|number| number.to_string()).unwrap_or_default();
-    let process = record.end.process.unwrap_or_default();
-    let started = record.started().map(|at| format!("{:.3}", at.as_secs_f64())).unwrap_or_default();
-    let seconds = record.wall().map(|wall| format!("{:.6}", wall.as_secs_f64())).unwrap_or_default();
+fn task_row(record: &TaskRecord) -> Vec<u8> {
+    let format_number = |number: Option<i32>| number.map(|number| number.to_string()).unwrap_or_default();
+    let process = record.outcome.process.unwrap_or_default();
+    let started = record.started_at().map(|time| format!("{:.3}", time.as_secs_f64())).unwrap_or_default();
+    let seconds = record.wall_time().map(|wall| format!("{:.6}", wall.as_secs_f64())).unwrap_or_default();
     let mut fields: Vec<Vec<u8>> = vec![
-        record.sequence().to_string().into(),
-        record.state().into(),
+        record.number().to_string().into(),
+        record.state_name().into(),
         record.host.clone().unwrap_or_default().into(),
-        number(process.exit).into(),
-        number(process.signal).into(),
+        format_number(process.exit_code).into(),
+        format_number(process.signal).into(),
         started.into(),
         seconds.into(),
-        record.end.attempts.to_string().into(),
-        record.asked.command.clone(),
+        record.outcome.attempt_count.to_string().into(),
+        record.invocation.command.clone(),
     ];
-    fields.extend(record.asked.values.iter().cloned());
-    table_row(&fields)
+    fields.extend(record.invocation.values.iter().cloned());
+    csv_row(&fields)
 }
 
-/// Makes a row of a table as in RFC 4180.
-pub fn table_row(fields: &[Vec<u8>]) -> Vec<u8> {
-    let mut row = fields.iter().map(|field| quoted(field)).collect::<Vec<_>>().join(&b',');
+/// Formats a CSV row as specified by RFC 4180.
+pub fn csv_row(fields: &[Vec<u8>]) -> Vec<u8> {
+    let mut row = fields.iter().map(|field| quote_field(field)).collect::<Vec<_>>().join(&b',');
     row.push(b'\n');
     row
 }
 
-fn quoted(field: &[u8]) -> Vec<u8> {
+fn quote_field(field: &[u8]) -> Vec<u8> {
     if !field.iter().any(|byte| b",\"\r\n".contains(byte)) {
         return field.to_vec();
     }
@@ -188,18 +193,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_rows_of_tasks_that_are_told_of_stay_and_no_half_of_one() {
-        let folder = tempfile::tempdir().unwrap();
-        let table = folder.path().join(TABLE);
-        fs::write(&table, format!("{HEADER}2,COMPLETED,\"a\nb\"\n1,FAILED,x\n7,COMPLETED,y\n3,COMPL")).unwrap();
-        ResultsFolder::resume(folder.path(), Some(9), &SortedSet::from([0, 1, 2])).unwrap();
-        let kept = format!("{HEADER}1,FAILED,x\n2,COMPLETED,\"a\nb\"\n");
-        assert_eq!(fs::read_to_string(&table).unwrap(), kept);
+    fn resume_keeps_only_complete_rows_of_reported_tasks() {
+        let dir = tempfile::tempdir().unwrap();
+        let table_path = dir.path().join(TABLE_FILE);
+        fs::write(&table_path, format!("{HEADER}2,COMPLETED,\"a\nb\"\n1,FAILED,x\n7,COMPLETED,y\n3,COMPL")).unwrap();
+        ResultsDir::resume(dir.path(), Some(9), &SortedSet::from([0, 1, 2])).unwrap();
+        let expected = format!("{HEADER}1,FAILED,x\n2,COMPLETED,\"a\nb\"\n");
+        assert_eq!(fs::read_to_string(&table_path).unwrap(), expected);
     }
 
     #[test]
     fn fields_with_commas_quotes_or_newlines_are_quoted() {
-        assert_eq!(quoted(b"plain"), b"plain");
-        assert_eq!(quoted(b"a,\"b\"\nc"), b"\"a,\"\"b\"\"\nc\"");
+        assert_eq!(quote_field(b"plain"), b"plain");
+        assert_eq!(quote_field(b"a,\"b\"\nc"), b"\"a,\"\"b\"\"\nc\"");
     }
 }

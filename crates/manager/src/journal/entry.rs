@@ -5,190 +5,192 @@ use std::ops::AddAssign;
 use serde::{Deserialize, Serialize};
 use titan_proto::files::BlobId;
 use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
-use titan_proto::message::KeptFiles;
+use titan_proto::message::RetainedFiles;
 
 use crate::control::RequestId;
-use crate::effect::{Record, Verdict};
+use crate::effect::{BatchCompletion, ManagerRecord};
 use crate::event::HostId;
 
-/// Most files in one entry. The files of a task that has left more take several entries.
+/// Maximum number of files in one entry. A task with more output files uses several entries.
 pub const MAX_ENTRY_FILES: usize = 500;
 
-/// Something that has happened, or is about to. Times are Unix milliseconds, by the clock of the machine that wrote the entry.
+/// An entry in a batch's journal. Timestamps are Unix milliseconds on the clock of the machine that wrote the entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "a field without a comment is what it is called")]
-pub enum Entry {
-    /// A manager begins to work on the batch.
-    Began {
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
+pub enum JournalEntry {
+    /// A manager has started or resumed the batch.
+    ManagerStarted {
         epoch: Epoch,
-        boot: Boot,
-        /// Names of all hosts that the batch has ever had. A host's id is its place here.
+        boot: BootId,
+        /// Names of all hosts that the batch has ever had, indexed by host ID.
         hosts: Vec<String>,
         jobs: Vec<JobName>,
-        /// Hash of what the tasks of the batch are. All managers of the batch have the same.
-        plan: BlobId,
-        /// True if tasks that have FAILED are tried again.
+        /// Hash of the batch's task definitions. It is the same for all managers of the batch.
+        plan_hash: BlobId,
+        /// Whether this manager reruns FAILED tasks.
         retries_failed: bool,
         at_ms: u64,
     },
-    /// The manager has something to keep.
-    Manager { record: Record, at_ms: u64 },
-    /// A task is made of these values, which have been read from their source.
-    Taken { task: TaskId, values: Vec<Vec<u8>> },
-    /// A task has this hash of what it runs, what it is given and what it is to leave.
-    Identified { task: TaskId, identity: Identity },
-    /// A task runs again, because its result is lost and nobody was told of it.
+    /// A record that the manager has emitted.
+    Manager { record: ManagerRecord, at_ms: u64 },
+    /// The parameter values of a task were read from their source.
+    ValuesRead { task: TaskId, values: Vec<Vec<u8>> },
+    /// The hash of a task's command, inputs and declared outputs.
+    TaskIdentified { task: TaskId, identity: TaskIdentity },
+    /// A task will run again, because its result was lost before it was reported.
     Reopened { task: TaskId },
-    /// Some of the files that a task has left are in their places. The files come in order.
-    Placed { task: TaskId, files: Vec<PlacedFile> },
-    /// Everything about the end of a task has been told: printed, logged, written.
-    Told { task: TaskId },
-    /// A manager has come to its end.
-    Ended {
-        verdict: Verdict,
-        /// Exit code of titan.
+    /// Some of a task's output files were committed. The files are listed in order.
+    FilesCommitted { task: TaskId, files: Vec<CommittedFile> },
+    /// A task's outcome has been fully reported: printed, logged and written to any result files.
+    TaskReported { task: TaskId },
+    /// A manager has exited.
+    ManagerExited {
+        completion: BatchCompletion,
+        /// Exit code of the `titan` process.
         exit_code: u8,
-        /// True if nothing is left to resume.
+        /// Whether the batch has no work left to resume.
         is_final: bool,
         at_ms: u64,
     },
-    /// Part of the replicated log has been downloaded: results up to position `from`, entries up to `until`.
-    Downloaded { from: u64, until: u64 },
-    /// More jobs of the [`Entry::Began`] before this entry, where one frame couldn't hold all. It exists only in the
-    /// file: readers get these jobs as part of [`Entry::Began`].
-    Jobs(Vec<JobName>),
-    /// A service runs otherwise from now on. The bytes describe it, and only the engine reads them.
-    Changed { job: JobId, service: Vec<u8> },
-    /// Something on which no decision rests. Only reports read it.
-    Aside { aside: Aside, at_ms: u64 },
+    /// Results and entries of the replicated log have been downloaded up to these positions.
+    Downloaded { results_position: u64, entries_position: u64 },
+    /// Continues the job list of the preceding [`JournalEntry::ManagerStarted`] if it did not fit into one frame.
+    /// Readers never see this entry, because it is merged into the preceding one.
+    MoreJobs(Vec<JobName>),
+    /// A service was updated. `service` is its serialized definition, which only the engine reads.
+    ServiceUpdated { job: JobId, service: Vec<u8> },
+    /// An informational event. It appears in reports, but does not affect scheduling.
+    Timeline { event: TimelineEvent, at_ms: u64 },
     /// The user has asked to cancel the batch.
     CancelRequested,
-    /// The input files of a service have this digest from now on.
+    /// The new digest of a service's input files.
     ServiceFiles { job: JobId, digest: BlobId },
-    /// The user has added a host. A new name is appended to the hosts of [`Entry::Began`].
+    /// The user has added a host. If its name is new, it is appended to the hosts of [`JournalEntry::ManagerStarted`].
     HostAdded(AddedHost),
-    /// Something that [`Entry::Placed`] does not say about the outputs of a task.
+    /// Information about a task's outputs beyond [`JournalEntry::FilesCommitted`].
     Output(OutputNote),
 }
 
-/// A fact about one path among a task's outputs.
+/// An annotation on one of a task's output paths.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OutputNote {
-    /// The task.
+    /// The task that the note applies to.
     pub task: TaskId,
     /// The local path.
     pub path: Vec<u8>,
-    /// The fact.
-    pub kind: NoteKind,
+    /// The content of the note.
+    pub kind: OutputNoteKind,
 }
 
 /// The kinds of [`OutputNote`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum NoteKind {
+pub enum OutputNoteKind {
     /// The file was saved under another name, because of a conflict.
     Renamed {
-        /// Where it is instead.
+        /// The path under which the file was saved.
         saved_as: Vec<u8>,
-        /// The path that was taken: its own, or that of a file that it belongs with.
-        taken: Vec<u8>,
-        /// The task that wrote that path first; `None` if the file is the user's.
-        other: Option<TaskId>,
+        /// The path that was already in use: the file's own, or that of a related file.
+        conflicting_path: Vec<u8>,
+        /// The task that wrote the conflicting path first, or `None` if the file there is the user's.
+        other_task: Option<TaskId>,
     },
-    /// The file is not in the project, because something is in the way.
-    Unplaced {
-        /// See [`PlacedFile::anchor`].
-        anchor: u32,
-        /// What it is.
-        content: PlacedContent,
-        /// What is in the way.
+    /// The file could not be written to the project, because its path is obstructed.
+    Blocked {
+        /// See [`CommittedFile::anchor_len`].
+        anchor_len: u32,
+        /// The file's type and content hash.
+        content: CommittedContent,
+        /// A description of the obstruction.
         reason: String,
     },
-    /// Further tasks of the job for which the same holds need not log it.
-    Remark(Remark),
-    /// The path is in a cache, which successors get but the project does not.
-    Cached(PlacedContent),
-    /// The task left the file or directory with these attributes. They are logged if the batch has dependencies, since
-    /// versions with the same content share one stored copy.
-    Attributes(Attributes),
+    /// A caveat about the path. Other tasks of the job may omit the same caveat.
+    Caveat(OutputCaveat),
+    /// The path is in a cache directory, which is passed to dependent tasks but not written to the project.
+    Cached(CommittedContent),
+    /// The attributes with which the task wrote the file or directory. They are journaled if the batch has
+    /// dependencies, because versions with the same content share one stored copy.
+    Attributes(FileAttributes),
 }
 
-/// What a version of a file has beside its content.
+/// The metadata of a file version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Attributes {
+pub struct FileAttributes {
     /// The permission bits.
     pub mode: u32,
     /// The modification time, since the Unix epoch.
     pub mtime_ns: i64,
 }
 
-/// A way in which a path may differ from what the user expects of a local run.
+/// A way in which an output path may differ from the result of a local run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Remark {
-    /// Independent tasks wrote it, and one version stands for all.
+pub enum OutputCaveat {
+    /// Several independent tasks wrote the path, and only one version is retained.
     Shared,
-    /// The task deleted it, but the local file stays.
+    /// The task deleted the path, but the local file was not deleted.
     Deleted,
-    /// It is a declared output that was only sent to the task.
+    /// The path is a declared output, but the task only received it as an input and did not write it.
     NotWritten,
-    /// It is the glob pattern of a declared output that may also cover older files.
+    /// The path is the glob pattern of a declared output, and may also match older files.
     Collection,
-    /// It is an output of a predecessor, and the task got it with an edit of the user.
+    /// The path is an output of an upstream task, and the user edited it before this task received it.
     Edited,
-    /// It is a cache in which independent predecessors of the task have changed the same files.
+    /// The path is a cache in which independent upstream tasks have changed the same files.
     ContestedCache,
-    /// It replaced an executable file that the task was not given, and is not executable locally or for successors.
+    /// The output replaced an executable file that was not an input of the task. The new file is not executable,
+    /// locally or in dependent tasks.
     NotExecutable,
-    /// The task has set its mode, and a local run could have left it with another one.
+    /// The task set the file's mode, and a local run might have produced a different mode.
     UncertainMode,
 }
 
 /// A host that was added while the batch ran.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddedHost {
-    /// The request that added it.
+    /// The request that added the host.
     pub request: RequestId,
-    /// Its name.
+    /// The name of the host.
     pub name: String,
-    /// Its settings, which only the engine reads.
+    /// The host's serialized settings, which only the engine reads.
     pub settings: Vec<u8>,
-    /// How the manager replicas reach its daemon. Empty unless the batch is detached.
+    /// The serialized contact details of the host's daemon, for the manager replicas. Empty unless the batch is
+    /// detached.
     pub daemon: Vec<u8>,
-    /// When it was added.
+    /// When the host was added.
     pub at_ms: u64,
 }
 
 impl AddedHost {
-    /// Adds the host to a batch's host names, unless it has been there before. Returns its ID.
+    /// Appends the host to a batch's host names, unless it is already listed. Returns its ID.
     pub fn add_to(&self, names: &mut Vec<String>) -> HostId {
-        let known = names.iter().position(|name| *name == self.name);
-        HostId(known.unwrap_or_else(|| {
+        let existing_index = names.iter().position(|name| *name == self.name);
+        HostId(existing_index.unwrap_or_else(|| {
             names.push(self.name.clone());
             names.len() - 1
         }) as u32)
     }
 }
 
-/// The boot during which a manager wrote its entries. Entries that were not synced survive only within one boot.
+/// Identifies the system boot during which a manager wrote its entries. Unsynced entries do not survive a reboot.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "String", into = "String")]
-pub enum Boot {
-    /// The operating system provides no boot id.
+pub enum BootId {
+    /// The operating system provides no boot ID.
     #[default]
     Unknown,
-    /// The boot id of the manager's machine.
+    /// The boot ID of the manager's machine.
     Machine(String),
     /// The journal is replicated, so a reboot loses nothing.
     Replicated,
 }
 
-impl Boot {
-    /// The stored form of [`Boot::Replicated`]. It is part of the journal format.
+impl BootId {
+    /// The stored form of [`BootId::Replicated`]. It is part of the journal format.
     const REPLICATED: &str = "deputies";
 }
 
-impl From<&str> for Boot {
-    fn from(stored: &str) -> Self {
-        match stored {
+impl From<&str> for BootId {
+    fn from(text: &str) -> Self {
+        match text {
             "" => Self::Unknown,
             Self::REPLICATED => Self::Replicated,
             id => Self::Machine(id.to_owned()),
@@ -196,124 +198,126 @@ impl From<&str> for Boot {
     }
 }
 
-impl From<String> for Boot {
-    fn from(stored: String) -> Self {
-        stored.as_str().into()
+impl From<String> for BootId {
+    fn from(text: String) -> Self {
+        text.as_str().into()
     }
 }
 
-impl From<Boot> for String {
-    fn from(boot: Boot) -> Self {
+impl From<BootId> for String {
+    fn from(boot: BootId) -> Self {
         match boot {
-            Boot::Unknown => Self::new(),
-            Boot::Machine(id) => id,
-            Boot::Replicated => Boot::REPLICATED.to_owned(),
+            BootId::Unknown => Self::new(),
+            BootId::Machine(id) => id,
+            BootId::Replicated => BootId::REPLICATED.to_owned(),
         }
     }
 }
 
-/// Something that is worth telling of a batch, and that the other entries don't say.
+/// An informational event that cannot be derived from the other entries.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "a field without a comment is what it is called")]
-pub enum Aside {
-    /// From now on tasks wait for these reasons, a clause each.
-    Waits(Vec<String>),
-    /// A host can't be reached.
-    Away(HostId),
-    /// A host gets no tasks for a while, because it has failed too often.
-    Quarantined(HostId),
-    /// A host takes part again.
-    Back(HostId),
-    /// A host tries a task that takes long elsewhere.
-    Helps(HostId),
-    /// A host has joined, and may run that many tasks at once.
-    Slots { host: HostId, slots: u32 },
-    /// This much more has gone to a host, and come from it.
-    Moved { host: HostId, traffic: Traffic },
-    /// An attempt that ran for `ran_ms` has ended, and its task isn't COMPLETED by it.
-    InVain { task: TaskId, attempt: AttemptId, host: HostId, ran_ms: u64, why: Why },
-    /// An attempt had run for `ran_ms` when titan was killed. It may have gone on, and then other entries tell of its end.
-    LeftRunning { task: TaskId, attempt: AttemptId, host: HostId, ran_ms: u64 },
-    /// A host keeps files of an attempt, for `titan fetch`.
-    KeptFiles { host: HostId, files: KeptFiles },
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
+pub enum TimelineEvent {
+    /// The current reasons why tasks are waiting, each as a clause for display.
+    WaitReasons(Vec<String>),
+    /// A host has become unreachable.
+    HostUnreachable(HostId),
+    /// A host was quarantined after repeated faults.
+    HostQuarantined(HostId),
+    /// An unreachable or quarantined host is available again.
+    HostAvailable(HostId),
+    /// A host has started a speculative attempt of a straggler.
+    SpeculativeAttempt(HostId),
+    /// A host has joined with this number of slots.
+    HostJoined { host: HostId, slots: u32 },
+    /// Bytes transferred to and from a host since the previous such event.
+    BytesTransferred { host: HostId, traffic: HostTraffic },
+    /// An attempt has ended after `ran_ms` without completing its task.
+    AttemptWasted { task: TaskId, attempt: AttemptId, host: HostId, ran_ms: u64, reason: WasteReason },
+    /// An attempt had been running for `ran_ms` when Titan was killed. If it continued to run, later entries record its
+    /// outcome.
+    AttemptOrphaned { task: TaskId, attempt: AttemptId, host: HostId, ran_ms: u64 },
+    /// A host has retained an attempt's files for `titan fetch`.
+    FilesRetained { host: HostId, files: RetainedFiles },
     /// A host has sent a warning for the user.
     Warning { host: HostId, text: String },
     /// A task left processes with these names running. Only the first such task of a batch is logged.
     StrayProcesses { host: HostId, task: TaskId, names: String },
 }
 
-/// Reason why an attempt ran in vain.
+/// Why an attempt did not complete its task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Why {
-    /// It failed.
+pub enum WasteReason {
+    /// The attempt failed.
     Failed,
-    /// It was lost with its host's agent.
+    /// The attempt was lost with its agent.
     Lost,
-    /// The batch, or its task, was stopped.
+    /// The task or the batch was stopped.
     Stopped,
-    /// Another attempt at its task was faster.
+    /// Another attempt of the task finished first.
     Slower,
 }
 
-/// Bytes between titan and a host.
+/// The number of bytes transferred between Titan and a host.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Traffic {
-    /// Bytes that went to the host.
+pub struct HostTraffic {
+    /// Bytes sent to the host.
     pub sent_bytes: u64,
-    /// Bytes that came from it.
+    /// Bytes received from the host.
     pub received_bytes: u64,
 }
 
-impl AddAssign for Traffic {
-    fn add_assign(&mut self, more: Self) {
-        self.sent_bytes = self.sent_bytes.saturating_add(more.sent_bytes);
-        self.received_bytes = self.received_bytes.saturating_add(more.received_bytes);
+impl AddAssign for HostTraffic {
+    fn add_assign(&mut self, other: Self) {
+        self.sent_bytes = self.sent_bytes.saturating_add(other.sent_bytes);
+        self.received_bytes = self.received_bytes.saturating_add(other.received_bytes);
     }
 }
 
-impl Traffic {
-    /// Returns all bytes, whichever way they went.
-    pub fn bytes(self) -> u64 {
+impl HostTraffic {
+    /// Returns the sum of both directions.
+    pub fn total_bytes(self) -> u64 {
         self.sent_bytes.saturating_add(self.received_bytes)
     }
 }
 
-impl Entry {
-    /// Returns true if a release that writes this batch format, 3 or later, can read the entry.
+impl JournalEntry {
+    /// Returns true if releases that use this batch format can read the entry. `format` must be at least 3.
     pub fn exists_in_format(&self, format: u8) -> bool {
-        let is_from_format_4 = match self {
-            Self::Manager { record, .. } => matches!(record, Record::Saved(_)),
-            Self::Aside { aside, .. } => matches!(aside, Aside::StrayProcesses { .. }),
-            Self::Placed { files, .. } => files.iter().any(|file| {
+        let requires_format_4 = match self {
+            Self::Manager { record, .. } => matches!(record, ManagerRecord::Saved(_)),
+            Self::Timeline { event, .. } => matches!(event, TimelineEvent::StrayProcesses { .. }),
+            Self::FilesCommitted { files, .. } => files.iter().any(|file| {
                 matches!(
                     file.content,
-                    PlacedContent::Symlink(_)
-                        | PlacedContent::UnchangedSymlink(_)
-                        | PlacedContent::UnchangedDirectory
-                        | PlacedContent::Deleted
+                    CommittedContent::Symlink(_)
+                        | CommittedContent::UnchangedSymlink(_)
+                        | CommittedContent::UnchangedDirectory
+                        | CommittedContent::Deleted
                 )
             }),
             entry => matches!(entry, Self::Output(_)),
         };
-        format >= 4 || !is_from_format_4
+        format >= 4 || !requires_format_4
     }
 
-    /// Splits an entry that is too long for one frame into two that say the same. None: it can't be split.
-    pub fn halves(&self) -> Option<[Self; 2]> {
-        let (Self::Began { jobs, .. } | Self::Jobs(jobs)) = self else { return None };
+    /// Splits an entry that is too long for one frame into two equivalent entries. Returns `None` if it cannot be
+    /// split.
+    pub fn split_in_half(&self) -> Option<[Self; 2]> {
+        let (Self::ManagerStarted { jobs, .. } | Self::MoreJobs(jobs)) = self else { return None };
         let (first, rest) = jobs.split_at(jobs.len() / 2);
-        let mut shorter = self.clone();
-        if let Self::Began { jobs, .. } | Self::Jobs(jobs) = &mut shorter {
+        let mut first_half = self.clone();
+        if let Self::ManagerStarted { jobs, .. } | Self::MoreJobs(jobs) = &mut first_half {
             jobs.truncate(first.len());
         }
-        (!first.is_empty()).then(|| [shorter, Self::Jobs(rest.to_vec())])
+        (!first.is_empty()).then(|| [first_half, Self::MoreJobs(rest.to_vec())])
     }
 
-    /// Joins the next entry to this one if it belongs to it. Otherwise returns the next entry.
-    pub(super) fn join(&mut self, next: Self) -> Option<Self> {
+    /// Merges `next` into this entry if it is a continuation. Otherwise returns `next` unchanged.
+    pub(super) fn try_merge(&mut self, next: Self) -> Option<Self> {
         match (self, next) {
-            (Self::Began { jobs, .. }, Self::Jobs(more)) => {
-                jobs.extend(more);
+            (Self::ManagerStarted { jobs, .. }, Self::MoreJobs(more_jobs)) => {
+                jobs.extend(more_jobs);
                 None
             }
             (_, next) => Some(next),
@@ -321,78 +325,79 @@ impl Entry {
     }
 }
 
-/// Hash of what a task is: the first half of a SHA-256. That is enough to tell tasks apart, as long as nobody makes two alike on purpose.
+/// A hash of a task's definition: the first half of a SHA-256. This is enough to distinguish tasks, unless a collision
+/// is crafted deliberately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Identity(pub [u8; 16]);
+pub struct TaskIdentity(pub [u8; 16]);
 
-impl Identity {
-    /// Makes the identity of a task from its SHA-256.
-    pub fn of(sha256: BlobId) -> Self {
-        Self(*sha256.0.first_chunk().expect("it is longer"))
+impl TaskIdentity {
+    /// Truncates a SHA-256 to an identity.
+    pub fn from_sha256(sha256: BlobId) -> Self {
+        Self(*sha256.0.first_chunk().expect("a SHA-256 has 32 bytes"))
     }
 }
 
-/// Names that people use for the tasks of a job.
+/// The information needed to show a job's tasks by name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobName {
     /// The job's name.
     pub name: String,
-    /// Number of tasks that belong together as a group.
-    pub group: u32,
+    /// Number of consecutive tasks that form a group.
+    pub group_size: u32,
 }
 
-/// A file, link or folder that is in its place. Paths are bytes.
+/// A committed output: a file, symlink or directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PlacedFile {
-    /// Its path, below the batch's folder or absolute.
+pub struct CommittedFile {
+    /// The local path, either absolute or relative to the batch's working directory.
     pub path: Vec<u8>,
-    /// Length of the path before the file's place in a task's folder, in bytes.
-    pub anchor: u32,
-    /// Kind and content.
-    pub content: PlacedContent,
+    /// Length in bytes of the prefix of `path` that precedes the file's relative path in the task's scratch directory.
+    pub anchor_len: u32,
+    /// The file's type and content hash.
+    pub content: CommittedContent,
 }
 
-/// Kind and content of something that is in its place.
+/// The type and content hash of a committed output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum PlacedContent {
-    /// A file of that content.
+pub enum CommittedContent {
+    /// A regular file, with the hash of its content.
     File(BlobId),
-    /// A symlink with an unknown target, as formats up to 3 have it.
-    Link,
-    /// A folder.
-    Folder,
-    /// A file of that content, which the task was given and has not changed. Another task's version replaces it.
+    /// A symlink with an unknown target, as stored by formats up to 3.
+    LegacySymlink,
+    /// A directory.
+    Directory,
+    /// An input file that the task has not changed. A version written by another task takes precedence.
     UnchangedInput(BlobId),
     /// A symlink, with the hash of its target.
     Symlink(BlobId),
     /// Like [`Self::UnchangedInput`], for a symlink.
     UnchangedSymlink(BlobId),
-    /// An input that the task has deleted. The local file stays, but the task's successors do not get it.
+    /// An input that the task has deleted. The local file is not deleted, but dependent tasks do not receive it.
     Deleted,
     /// Like [`Self::UnchangedInput`], for a directory.
     UnchangedDirectory,
 }
 
-impl PlacedContent {
-    /// Returns the hash of a file or symlink. It is zero for [`Self::Link`].
+impl CommittedContent {
+    /// Returns the hash of a file or symlink. The hash is zero for [`Self::LegacySymlink`].
     pub fn blob(self) -> Option<BlobId> {
         match self {
             Self::File(blob) | Self::UnchangedInput(blob) | Self::Symlink(blob) | Self::UnchangedSymlink(blob) => {
                 Some(blob)
             }
-            Self::Link => Some(BlobId::default()),
-            Self::Folder | Self::UnchangedDirectory | Self::Deleted => None,
+            Self::LegacySymlink => Some(BlobId::default()),
+            Self::Directory | Self::UnchangedDirectory | Self::Deleted => None,
         }
     }
 
     /// Returns true for a symlink.
     pub fn is_symlink(self) -> bool {
-        matches!(self, Self::Link | Self::Symlink(_) | Self::UnchangedSymlink(_))
+        matches!(self, Self::LegacySymlink | Self::Symlink(_) | Self::UnchangedSymlink(_))
     }
 
     /// Returns true for a directory.
     pub fn is_directory(self) -> bool {
-        matches!(self, Self::Folder | Self::UnchangedDirectory)
+        matches!(self, Self::Directory | Self::UnchangedDirectory)
     }
 
     /// Returns true for an input that is among the outputs although the task has not changed it.

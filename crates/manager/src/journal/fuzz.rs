@@ -4,66 +4,68 @@ use titan_fuzz::{arbitrary, check, draw, mutate, with_memory_limit};
 
 use super::*;
 
-/// Memory that any journal may take, in bytes. It covers a list that an entry only claims to be long.
-const ENTRY_BOUND_BYTES: usize = 4 * codec::MAX_MESSAGE_BYTES;
-/// Most bytes of memory for each byte of a journal.
-const GROWTH: usize = 128;
+/// Memory that reading a journal of any size may use. It covers the preallocation for a list with a forged length.
+const BASE_MEMORY_LIMIT_BYTES: usize = 4 * codec::MAX_MESSAGE_BYTES;
+/// Additional bytes of memory allowed for each byte of the journal.
+const MAX_MEMORY_PER_FILE_BYTE: usize = 128;
 
-fn groups() -> Vec<Vec<Entry>> {
-    // `Jobs` is the rest of another entry, and isn't read as one of its own.
-    let is_whole = |entry: &Entry| !matches!(entry, Entry::Jobs(_));
+fn arbitrary_groups() -> Vec<Vec<JournalEntry>> {
+    // `MoreJobs` continues another entry, so it is not read back as a separate one.
+    let is_standalone = |entry: &JournalEntry| !matches!(entry, JournalEntry::MoreJobs(_));
     let count = draw::below(5);
-    (0..count).map(|_| (0..=draw::below(3)).map(|_| arbitrary::value()).filter(is_whole).collect()).collect()
+    (0..count).map(|_| (0..=draw::below(3)).map(|_| arbitrary::value()).filter(is_standalone).collect()).collect()
 }
 
-/// Makes a file in which some frames were synced before the next was written.
-fn file(payloads: &[Vec<u8>]) -> Vec<u8> {
+/// Encodes a journal file with a sync after a random subset of the frames.
+fn encode_file(payloads: &[Vec<u8>]) -> Vec<u8> {
     let mut file = FORMAT.header().to_vec();
-    let mut synced = 0;
+    let mut synced_bytes = 0;
     for payload in payloads {
-        FORMAT.encode(file.len() as u64, synced, payload, &mut file);
-        synced = if draw::one_in(2) { file.len() as u64 } else { synced };
+        FORMAT.encode_frame(file.len() as u64, synced_bytes, payload, &mut file);
+        synced_bytes = if draw::one_in(2) { file.len() as u64 } else { synced_bytes };
     }
     file
 }
 
-fn payloads(groups: &[Vec<Entry>]) -> Vec<Vec<u8>> {
+fn encode_groups(groups: &[Vec<JournalEntry>]) -> Vec<Vec<u8>> {
     groups.iter().filter_map(|group| codec::encode_compact(group).ok()).collect()
 }
 
-fn entries(file: &[u8]) -> Result<Vec<Entry>, Damage> {
+fn read_entries(file: &[u8]) -> Result<Vec<JournalEntry>, JournalCorruption> {
     let mut entries = Vec::new();
     read(file, |entry, _| entries.push(entry)).map(|_| entries)
 }
 
 #[test]
-fn damaged_journals() {
+fn corrupt_file_yields_prefix_or_error() {
     check!(|| {
-        let groups = groups();
-        let written = groups.concat();
-        let mut file = file(&payloads(&groups));
+        let groups = arbitrary_groups();
+        let original_entries = groups.concat();
+        let mut file = encode_file(&encode_groups(&groups));
         mutate::bytes(&mut file);
-        with_memory_limit(ENTRY_BOUND_BYTES + GROWTH * file.len(), || match entries(&file) {
-            // Whatever was done to the file, the result is a prefix of what was written, or an error.
-            Ok(entries) => assert!(written.starts_with(&entries), "{entries:?} were never written"),
-            Err(damage) => drop(damage.to_string()),
+        with_memory_limit(BASE_MEMORY_LIMIT_BYTES + MAX_MEMORY_PER_FILE_BYTE * file.len(), || {
+            match read_entries(&file) {
+                // Any corruption must yield either a prefix of the original entries or an error.
+                Ok(entries) => assert!(original_entries.starts_with(&entries), "{entries:?} were never written"),
+                Err(corruption) => drop(corruption.to_string()),
+            }
         });
     });
 }
 
 #[test]
-fn entries_of_journals() {
+fn arbitrary_entries_replay_without_panic() {
     check!(|| {
-        let mut payloads = payloads(&groups());
+        let mut payloads = encode_groups(&arbitrary_groups());
         payloads.iter_mut().for_each(mutate::bytes);
-        let file = file(&payloads);
-        with_memory_limit(ENTRY_BOUND_BYTES + GROWTH * file.len(), || {
-            let Ok(entries) = entries(&file) else { return };
-            let mut past = Past::of(entries);
-            past.reopen_stopped(true);
-            past.counts();
-            past.results().into_iter().for_each(|result| past.reopen(result.task));
-            assert!(past.results().is_empty());
+        let file = encode_file(&payloads);
+        with_memory_limit(BASE_MEMORY_LIMIT_BYTES + MAX_MEMORY_PER_FILE_BYTE * file.len(), || {
+            let Ok(entries) = read_entries(&file) else { return };
+            let mut state = RecoveredState::from_entries(entries);
+            state.prepare_resume(true);
+            state.counts();
+            state.required_results().into_iter().for_each(|result| state.reopen(result.task));
+            assert!(state.required_results().is_empty());
         });
     });
 }

@@ -1,58 +1,58 @@
-//! The durable log of a batch, from which it is resumed: entries in a [`titan_wal`] file.
+//! A batch's write-ahead log, stored in a [`titan_wal`] file. A batch is resumed from its journal.
 //!
-//! Many entries are written before they are synced together. A crash loses at most entries that were not acknowledged
-//! yet; any other loss is reported as damage.
+//! Entries are synced in groups. A crash can lose only entries that were not acknowledged yet; any other loss is
+//! reported as corruption.
 //!
 //! # Layout
 //! - this file: writing and reading a journal.
-//! - [`entry`]: the kinds of entries.
-//! - [`past`]: the state of a batch, rebuilt from its entries.
-//! - [`gate`]: effects that wait until the entries before them are durable.
+//! - [`entry`]: the entry types.
+//! - [`recovered`]: the state of a batch, rebuilt from its entries.
+//! - [`durability_gate`]: delays effects until the preceding entries are durable.
 
+pub mod durability_gate;
 pub mod entry;
-pub mod gate;
-pub mod past;
+pub mod recovered;
 
 use std::io;
 use std::sync::Arc;
 
 use titan_proto::codec::{self, CodecError};
-use titan_wal::{Format, Writer};
+use titan_wal::{WalFormat, WalWriter};
 
+pub use durability_gate::DurabilityGate;
 pub use entry::{
-    AddedHost, Aside, Attributes, Boot, Entry, Identity, JobName, NoteKind, OutputNote, PlacedContent, PlacedFile,
-    Remark, Traffic, Why,
+    AddedHost, BootId, CommittedContent, CommittedFile, FileAttributes, HostTraffic, JobName, JournalEntry,
+    OutputCaveat, OutputNote, OutputNoteKind, TaskIdentity, TimelineEvent, WasteReason,
 };
-pub use gate::Gate;
-pub use past::Past;
-pub use titan_wal::Storage;
+pub use recovered::RecoveredState;
+pub use titan_wal::WalStorage;
 
-const FORMAT: Format = Format { magic: *b"TITANJNL", version: 2, max_payload_bytes: codec::MAX_MESSAGE_BYTES };
+const FORMAT: WalFormat = WalFormat { magic: *b"TITANJNL", version: 2, max_payload_bytes: codec::MAX_MESSAGE_BYTES };
 
-/// How a journal differs from what was written.
+/// The ways in which a journal file can be invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages explain the fields")]
-pub enum Damage {
+pub enum JournalCorruption {
     /// The header is corrupt or belongs to another kind of file.
     #[error("not a Titan journal (invalid header)")]
-    NoJournal,
+    InvalidHeader,
     /// The file has another version of the format.
     #[error("unsupported format version {version} (expected version {expected})", expected = FORMAT.version)]
-    Version { version: u32 },
+    UnsupportedVersion { version: u32 },
     /// A frame that was synced is corrupt.
     #[error("the file is corrupt at byte {offset}, although later entries are intact")]
-    Middle { offset: u64 },
-    /// A frame is intact, but does not hold known entries.
+    CorruptFrame { offset: u64 },
+    /// A frame is intact, but its payload does not decode as entries.
     #[error("invalid entry at byte {offset}")]
-    NoEntry { offset: u64 },
+    InvalidEntry { offset: u64 },
 }
 
-impl From<titan_wal::Damage> for Damage {
-    fn from(damage: titan_wal::Damage) -> Self {
-        match damage {
-            titan_wal::Damage::Header => Self::NoJournal,
-            titan_wal::Damage::Version { version } => Self::Version { version },
-            titan_wal::Damage::Middle { offset } => Self::Middle { offset },
+impl From<titan_wal::WalReadError> for JournalCorruption {
+    fn from(error: titan_wal::WalReadError) -> Self {
+        match error {
+            titan_wal::WalReadError::InvalidHeader => Self::InvalidHeader,
+            titan_wal::WalReadError::UnsupportedVersion { version } => Self::UnsupportedVersion { version },
+            titan_wal::WalReadError::CorruptFrame { offset } => Self::CorruptFrame { offset },
         }
     }
 }
@@ -60,88 +60,92 @@ impl From<titan_wal::Damage> for Damage {
 /// Why a journal cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum JournalError {
-    /// The disk failed. Nothing more is written, because the tail of the file is unknown.
+    /// An I/O error. The journal accepts no more writes, because the state of the file's tail is unknown.
     #[error("{0}")]
     Disk(#[from] io::Error),
-    /// The file is not what was written.
+    /// The file is corrupt.
     #[error("{0}")]
-    Damaged(#[from] Damage),
+    Corrupt(#[from] JournalCorruption),
     /// An entry does not fit into a frame and cannot be split.
     #[error("an entry is too long for the journal: {0}")]
     TooLong(CodecError),
-    /// The journal has failed before.
+    /// An earlier operation on the journal failed.
     #[error("the journal is unusable after an earlier error")]
     Failed,
 }
 
-impl From<titan_wal::Damage> for JournalError {
-    fn from(damage: titan_wal::Damage) -> Self {
-        Self::Damaged(damage.into())
+impl From<titan_wal::WalReadError> for JournalError {
+    fn from(error: titan_wal::WalReadError) -> Self {
+        Self::Corrupt(error.into())
     }
 }
 
-/// An open journal. Nothing is written after the first error. Positions are byte offsets in the file.
+/// A journal that is open for writing. It rejects all writes after the first error. Positions are byte offsets in the
+/// file.
 #[derive(Debug)]
-pub struct Journal {
-    writer: Writer,
+pub struct JournalFile {
+    writer: WalWriter,
     has_failed: bool,
 }
 
-impl Journal {
-    /// Opens or creates a journal and cuts off a torn tail. Passes each entry to `take`, with whether it is known to
-    /// have been synced.
+impl JournalFile {
+    /// Opens or creates a journal and truncates a torn tail. Calls `on_entry` with each entry and a flag that is true
+    /// if the entry is known to have been synced.
     ///
     /// # Errors
-    /// The disk fails, or the file is damaged.
-    pub fn open(storage: Arc<dyn Storage>, take: impl FnMut(Entry, bool)) -> Result<Self, JournalError> {
+    /// An I/O error occurs, or the file is corrupt.
+    pub fn open(storage: Arc<dyn WalStorage>, on_entry: impl FnMut(JournalEntry, bool)) -> Result<Self, JournalError> {
         let read_at = |offset, buffer: &mut [u8]| storage.read_at(offset, buffer).map_err(JournalError::Disk);
-        let intact_bytes = replay(storage.size()?, read_at, take)?;
-        Ok(Self { writer: Writer::open(storage, FORMAT, intact_bytes)?, has_failed: false })
+        let intact_bytes = replay(storage.size()?, read_at, on_entry)?;
+        Ok(Self { writer: WalWriter::open(storage, FORMAT, intact_bytes)?, has_failed: false })
     }
 
     /// Buffers entries in memory. They are durable once the file is synced up to the returned position.
-    pub fn append(&mut self, entries: &[Entry]) -> Result<u64, JournalError> {
-        self.change(|writer| append_group(writer, entries))?;
-        Ok(self.written())
+    pub fn append(&mut self, entries: &[JournalEntry]) -> Result<u64, JournalError> {
+        self.with_writer(|writer| append_group(writer, entries))?;
+        Ok(self.len_bytes())
     }
 
     /// Writes the buffered entries, so that they survive the exit of this process.
     pub fn flush(&mut self) -> Result<(), JournalError> {
-        self.change(|writer| Ok(writer.flush()?))
+        self.with_writer(|writer| Ok(writer.flush()?))
     }
 
     /// Returns the length of the journal, including buffered entries.
-    pub fn written(&self) -> u64 {
-        self.writer.written()
+    pub fn len_bytes(&self) -> u64 {
+        self.writer.written_bytes()
     }
 
     /// Flushes and syncs. Returns the length of the file.
     pub fn sync(&mut self) -> Result<u64, JournalError> {
-        self.change(|writer| Ok(writer.sync()?))
+        self.with_writer(|writer| Ok(writer.sync()?))
     }
 
-    /// Records that another thread has synced the first `bytes` of the file.
-    pub fn note_synced(&mut self, bytes: u64) {
-        self.writer.note_synced(bytes);
+    /// Records that another thread has synced the file up to `synced_bytes`.
+    pub fn mark_synced(&mut self, synced_bytes: u64) {
+        self.writer.record_synced(synced_bytes);
     }
 
-    /// Records that another thread has failed to sync the file. Nothing more is written.
+    /// Records that another thread has failed to sync the file. All further writes fail.
     pub fn fail(&mut self) {
         self.has_failed = true;
     }
 
-    fn change<T>(&mut self, change: impl FnOnce(&mut Writer) -> Result<T, JournalError>) -> Result<T, JournalError> {
+    fn with_writer<T>(
+        &mut self,
+        operation: impl FnOnce(&mut WalWriter) -> Result<T, JournalError>,
+    ) -> Result<T, JournalError> {
         if self.has_failed {
             return Err(JournalError::Failed);
         }
-        let result = change(&mut self.writer);
+        let result = operation(&mut self.writer);
         self.has_failed = result.is_err();
         result
     }
 }
 
 /// Appends entries as one frame, or as several if they do not fit.
-fn append_group(writer: &mut Writer, entries: &[Entry]) -> Result<(), JournalError> {
+fn append_group(writer: &mut WalWriter, entries: &[JournalEntry]) -> Result<(), JournalError> {
     if entries.is_empty() {
         return Ok(());
     }
@@ -151,7 +155,7 @@ fn append_group(writer: &mut Writer, entries: &[Entry]) -> Result<(), JournalErr
             Ok(())
         }
         Err(error) if entries.len() == 1 => {
-            let halves = entries[0].halves().ok_or(JournalError::TooLong(error))?;
+            let halves = entries[0].split_in_half().ok_or(JournalError::TooLong(error))?;
             halves.iter().try_for_each(|half| append_group(writer, std::slice::from_ref(half)))
         }
         Err(_) => {
@@ -162,46 +166,47 @@ fn append_group(writer: &mut Writer, entries: &[Entry]) -> Result<(), JournalErr
     }
 }
 
-/// Reads a journal that another process may still be writing. Passes each entry to `take`, with whether it is known to
-/// have been synced. Returns the length of the intact part.
+/// Reads a journal that another process may still be writing, and returns the length of its intact prefix. Calls
+/// `on_entry` with each entry and a flag that is true if the entry is known to have been synced.
 ///
 /// # Errors
-/// The file is damaged.
-pub fn read(bytes: &[u8], take: impl FnMut(Entry, bool)) -> Result<u64, Damage> {
+/// The file is corrupt.
+pub fn read(bytes: &[u8], on_entry: impl FnMut(JournalEntry, bool)) -> Result<u64, JournalCorruption> {
     let read_at = |offset: u64, buffer: &mut [u8]| {
         buffer.copy_from_slice(&bytes[offset as usize..][..buffer.len()]);
         Ok(())
     };
-    replay(bytes.len() as u64, read_at, take)
+    replay(bytes.len() as u64, read_at, on_entry)
 }
 
-fn replay<E: From<Damage> + From<titan_wal::Damage>>(
+fn replay<E: From<JournalCorruption> + From<titan_wal::WalReadError>>(
     size: u64,
     read_at: impl Fn(u64, &mut [u8]) -> Result<(), E>,
-    mut take: impl FnMut(Entry, bool),
+    mut on_entry: impl FnMut(JournalEntry, bool),
 ) -> Result<u64, E> {
     // Only the last frame shows how much was synced, so this takes two passes.
     let extent = titan_wal::scan(&FORMAT, size, &read_at, |_| Ok(()))?;
     // The latest entry is held back because the next one may continue it.
-    let mut last: Option<(Entry, bool)> = None;
+    let mut pending: Option<(JournalEntry, bool)> = None;
     titan_wal::scan(&FORMAT, extent.intact_bytes, &read_at, |frame| {
         let offset = frame.offset;
-        let group: Vec<Entry> = codec::decode_compact(frame.payload).map_err(|_| Damage::NoEntry { offset })?;
+        let group: Vec<JournalEntry> =
+            codec::decode_compact(frame.payload).map_err(|_| JournalCorruption::InvalidEntry { offset })?;
         for entry in group {
-            let next = match &mut last {
-                Some((before, _)) => before.join(entry),
+            let next = match &mut pending {
+                Some((previous, _)) => previous.try_merge(entry),
                 None => Some(entry),
             };
             if let Some(next) = next
-                && let Some((whole, is_synced)) = last.replace((next, offset < extent.synced_bytes))
+                && let Some((entry, is_synced)) = pending.replace((next, offset < extent.synced_bytes))
             {
-                take(whole, is_synced);
+                on_entry(entry, is_synced);
             }
         }
         Ok(())
     })?;
-    if let Some((whole, is_synced)) = last {
-        take(whole, is_synced);
+    if let Some((entry, is_synced)) = pending {
+        on_entry(entry, is_synced);
     }
     Ok(extent.intact_bytes)
 }

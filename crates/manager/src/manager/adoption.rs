@@ -1,23 +1,24 @@
-//! Takes over the attempts of earlier managers.
+//! Adopts the attempts of previous managers.
 //!
-//! The log names the host of each attempt. Until that host reports, the task is *awaited*: it is held, and counts as running, so
-//! nothing restarts, cancels or completes it. What was decided meanwhile is applied to the attempt when it is adopted. Decisions
-//! that depend on all running tasks wait for the end of the adoption phase.
+//! The journal records the host of each attempt. Until that host reports, the task is *awaited*: it is held and counts
+//! as running, so the manager does not restart, cancel or complete it. If the batch or the task's service is stopped in
+//! the meantime, the attempt is stopped when it is adopted. Decisions that depend on all running tasks are deferred
+//! until the adoption phase ends.
 
 use std::ops::Range;
 use std::time::Duration;
 
 use titan_collections::{SortedMap, SortedSet};
 use titan_proto::id::{AttemptId, TaskId};
-use titan_proto::message::{Held, HeldState, ToAgent};
+use titan_proto::message::{HeldAttempt, HeldAttemptState, ToAgent};
 
 use super::Manager;
-use crate::effect::{Effect, Record, Report};
+use crate::effect::{ManagerEffect, ManagerRecord, ManagerReport};
 use crate::event::{HostId, WorkerId};
-use crate::saved::Saved;
-use crate::state::fencing::Holder;
+use crate::saved_state::SavedState;
+use crate::state::fencing::AwaitedAgent;
 use crate::state::jobs::TaskState;
-use crate::worker::{Attempt, Phase};
+use crate::worker::{AssignedAttempt, AttemptPhase};
 
 impl Manager {
     /// Returns true if a task is probably running on a host that has not reported yet.
@@ -26,149 +27,156 @@ impl Manager {
     }
 
     /// Ends the adoption phase if it is complete or has timed out.
-    pub(super) fn review_adoption(&mut self) {
+    pub(super) fn finish_adoption_if_done(&mut self) {
         if !self.recovery.is_adopting() {
             return;
         }
         let is_incomplete = self.fencing.holds().any(|hold| self.recovery.awaits(hold.host))
             || self.has_recovered_commits()
-            || self.workers.attempts().values().any(|held| held.has_ended);
+            || self.workers.attempts().values().any(|assignment| assignment.has_exited);
         if self.recovery.finish_adoption(!is_incomplete, self.now) {
-            self.end_unreported_replicas();
+            self.complete_unreported_replicas();
         }
     }
 
-    /// Holds those of these tasks that may be running.
+    /// Holds the tasks in `range` that may still be running on an agent of a previous manager.
     pub(super) fn hold_for_adoption(&mut self, range: Range<TaskId>) {
-        let may_overlap = self.jobs.may_run_twice(range.start);
-        let mut by_host: SortedMap<HostId, SortedSet<TaskId>> = SortedMap::new();
+        let may_overlap = self.jobs.allows_overlap(range.start);
+        let mut tasks_by_host: SortedMap<HostId, SortedSet<TaskId>> = SortedMap::new();
         for (task, attempts) in self.recovery.take_attempts(range.clone()) {
-            // An attempt starts only when all but this many earlier ones have stopped or were given up.
-            let concurrent = usize::from(may_overlap);
-            for (_, host) in attempts.into_iter().rev().take(1 + concurrent) {
-                self.note_unfenced(task, host, self.now + self.config.lease + self.config.late_span);
-                by_host.entry(host).or_default().insert(task);
+            // Only the newest attempts can still be running: when an attempt starts, all but this many earlier ones
+            // have stopped or were abandoned.
+            let max_overlapping_attempts = usize::from(may_overlap);
+            for (_, host) in attempts.into_iter().rev().take(1 + max_overlapping_attempts) {
+                self.record_failed_under_lease(task, host, self.now + self.config.lease + self.config.leader_overlap);
+                tasks_by_host.entry(host).or_default().insert(task);
             }
         }
         for &host in self.recovery.uncertain_hosts() {
-            let tasks = range.start.onwards().take_while(|task| *task < range.end);
-            by_host.entry(host).or_default().extend(tasks);
+            let tasks = range.start.and_following().take_while(|task| *task < range.end);
+            tasks_by_host.entry(host).or_default().extend(tasks);
         }
-        for (host, mut tasks) in by_host {
+        for (host, mut tasks) in tasks_by_host {
             tasks.retain(|task| self.jobs.is_pending(*task) && !self.is_stopping());
             if !may_overlap {
-                self.hold(Holder::Past(host), host, tasks, self.config.lease);
+                self.hold_tasks(AwaitedAgent::Orphaned(host), host, tasks, self.config.lease);
             } else if self.recovery.awaits(host) {
-                self.hold(Holder::Reconnect(host), host, tasks, Duration::ZERO);
+                self.hold_tasks(AwaitedAgent::Reconnecting(host), host, tasks, Duration::ZERO);
             }
         }
     }
 
-    /// Adopts what a new worker holds. If it `is_alone`, nothing else runs on its host.
-    pub(super) fn adopt_all(&mut self, worker: WorkerId, held: Vec<Held>, is_alone: bool) {
+    /// Adopts the attempts that a new worker offers. `is_host_clean` is true if no other attempts are running on its
+    /// host.
+    pub(super) fn adopt_attempts(&mut self, worker: WorkerId, held_attempts: Vec<HeldAttempt>, is_host_clean: bool) {
         let host = self.workers[&worker].host;
-        let (known, unknown): (Vec<Held>, Vec<Held>) = held.into_iter().partition(|held| self.jobs.contains(held.task));
-        known.into_iter().for_each(|held| self.adopt(worker, held));
-        match is_alone {
-            true => self.release_host(host),
-            false => self.stop_awaiting(host),
+        let (known_attempts, unknown_attempts): (Vec<HeldAttempt>, Vec<HeldAttempt>) =
+            held_attempts.into_iter().partition(|held_attempt| self.jobs.contains(held_attempt.task));
+        known_attempts.into_iter().for_each(|held_attempt| self.adopt_attempt(worker, held_attempt));
+        match is_host_clean {
+            true => self.mark_host_clean(host),
+            false => self.stop_awaiting_host(host),
         }
-        for Held { attempt, task, .. } in unknown {
-            // The job may still get this task before the attempt has stopped.
+        for HeldAttempt { attempt, task, .. } in unknown_attempts {
+            // The task does not exist yet, but its job may grow to include it before the attempt has stopped.
             self.recovery.expect_attempt(task, attempt, host);
-            self.effects.push(Effect::Send { worker, message: ToAgent::Forget { attempt } });
+            self.effects.push(ManagerEffect::Send { worker, message: ToAgent::Forget { attempt } });
         }
     }
 
-    /// Expects no further report from a host. Tasks that would run again and must not overlap still wait for its lease.
-    pub(super) fn stop_awaiting(&mut self, host: HostId) {
+    /// Stops waiting for a host's report. Tasks whose attempts must not overlap stay held until the host's lease
+    /// expires, unless the batch is stopping.
+    pub(super) fn stop_awaiting_host(&mut self, host: HostId) {
         self.recovery.stop_awaiting(host);
-        self.release_held(Holder::Reconnect(host));
+        self.release_hold(AwaitedAgent::Reconnecting(host));
         if self.is_stopping() {
-            self.release_holds(|hold| hold.host == host);
+            self.release_holds_where(|hold| hold.host == host);
         }
     }
 
-    fn adopt(&mut self, worker: WorkerId, Held { attempt, task, state, .. }: Held) {
-        let has_ended = state == HeldState::Ended;
-        let is_wanted = self.may_continue(task, worker);
+    fn adopt_attempt(&mut self, worker: WorkerId, HeldAttempt { attempt, task, state, .. }: HeldAttempt) {
+        let has_exited = state == HeldAttemptState::Finished;
+        let should_keep = self.should_keep_attempt(task, worker);
         let is_invalid = attempt.epoch >= self.config.epoch || self.workers.attempts().contains_key(&attempt);
-        if is_invalid || (has_ended && (!is_wanted || self.recovery.has_counted(attempt))) {
-            return self.effects.push(Effect::Send { worker, message: ToAgent::Forget { attempt } });
+        if is_invalid || (has_exited && (!should_keep || self.recovery.is_accounted_for(attempt))) {
+            return self.effects.push(ManagerEffect::Send { worker, message: ToAgent::Forget { attempt } });
         }
         let phase = match state {
-            _ if !is_wanted => Phase::Cancelling,
-            HeldState::Ended | HeldState::Stops => Phase::Stopping,
-            HeldState::Runs => Phase::Running,
+            _ if !should_keep => AttemptPhase::Cancelling,
+            HeldAttemptState::Finished | HeldAttemptState::Stopping => AttemptPhase::Stopping,
+            HeldAttemptState::Running => AttemptPhase::Running,
         };
-        let logged_start = self.recovery.schedule().running_since.remove(&attempt);
-        let since = (phase == Phase::Running).then(|| logged_start.unwrap_or(self.now).min(self.now));
-        let held = Attempt { task, worker, phase, since, has_ended };
-        self.workers.adopt(attempt, held, &self.jobs[task.job].spec.request);
-        self.effects.push(Effect::Send { worker, message: ToAgent::Adopt { attempt, task, have: 0 } });
-        if !is_wanted {
-            if !self.jobs.may_run_twice(task) && !self.jobs.state(task).is_over() {
-                self.fencing.add_leftover(task, attempt);
+        let journaled_start = self.recovery.schedule_mut().running_since.remove(&attempt);
+        let started_at = (phase == AttemptPhase::Running).then(|| journaled_start.unwrap_or(self.now).min(self.now));
+        let assignment = AssignedAttempt { task, worker, phase, started_at, has_exited };
+        self.workers.adopt(attempt, assignment, &self.jobs[task.job].spec.request);
+        self.effects.push(ManagerEffect::Send { worker, message: ToAgent::Adopt { attempt, task, received_bytes: 0 } });
+        if !should_keep {
+            if !self.jobs.allows_overlap(task) && !self.jobs.state(task).is_done_running() {
+                self.fencing.add_stopping_attempt(task, attempt);
             }
-            return self.effects.push(Effect::Send { worker, message: ToAgent::Cancel { attempt } });
+            return self.effects.push(ManagerEffect::Send { worker, message: ToAgent::Cancel { attempt } });
         }
-        if state == HeldState::Stops {
-            self.services.note_leaving(task.job, attempt);
+        if state == HeldAttemptState::Stopping {
+            self.services.mark_replaced(task.job, attempt);
         }
-        self.make_live(attempt);
-        if let Some(since) = since {
+        self.mark_live(attempt);
+        if let Some(started_at) = started_at {
             let host = self.workers[&worker].host;
-            let elapsed = self.now.since(since);
-            self.effects.push(Effect::Report(Report::Adopted { task, attempt, host, elapsed }));
-            self.save(Saved::Running { attempt, elapsed });
-            self.effects.extend(self.missed_stop(task, attempt).map(|message| Effect::Send { worker, message }));
+            let elapsed = self.now.since(started_at);
+            self.effects.push(ManagerEffect::Report(ManagerReport::Adopted { task, attempt, host, elapsed }));
+            self.save_state(SavedState::Running { attempt, elapsed });
+            self.effects
+                .extend(self.missed_stop_message(task, attempt).map(|message| ManagerEffect::Send { worker, message }));
         }
     }
 
-    /// Returns true if an earlier attempt on this worker may count for its task.
-    fn may_continue(&self, task: TaskId, worker: WorkerId) -> bool {
+    /// Returns true if an attempt that this worker offers for adoption should become a live attempt of its task.
+    fn should_keep_attempt(&self, task: TaskId, worker: WorkerId) -> bool {
         let state = self.jobs.state(task);
-        let TaskState::Live(live) = state else { return state == TaskState::Pending };
-        let other = self.workers.attempt(live.first);
-        let is_surplus = live.second.is_some()
-            || other.worker == worker
+        let TaskState::Live(live_attempts) = state else { return state == TaskState::Pending };
+        let existing_attempt = self.workers.attempt(live_attempts.first);
+        let is_redundant = live_attempts.second.is_some()
+            || existing_attempt.worker == worker
             || self.is_stopping()
-            || (self.services.contains(task.job) && self.is_staying(live.first));
-        // A journal that has lost the end of an attempt does not know that another one followed it.
-        !is_surplus && (self.jobs.may_run_twice(task) || other.has_ended)
+            || (self.services.contains(task.job) && self.is_healthy_attempt(live_attempts.first));
+        // Even a task that forbids overlap can have two attempts to adopt: the journal may have lost the outcome of the
+        // first, although a second attempt followed it.
+        !is_redundant && (self.jobs.allows_overlap(task) || existing_attempt.has_exited)
     }
 
-    /// Makes an adopted attempt count for its task.
-    fn make_live(&mut self, attempt: AttemptId) {
-        let Attempt { task, worker, has_ended, .. } = *self.workers.attempt(attempt);
+    /// Makes an adopted attempt a live attempt of its task.
+    fn mark_live(&mut self, attempt: AttemptId) {
+        let AssignedAttempt { task, worker, has_exited, .. } = *self.workers.attempt(attempt);
         let host = self.workers[&worker].host;
-        // An earlier manager has started tasks, so it had as many workers as it wanted.
-        self.admission.review(true);
-        self.withdraw(task);
+        // A previous manager has started tasks, so `min_workers` has already been reached.
+        self.admission.start_round(true);
+        self.cancel_requeue(task);
         self.queue.remove(task);
         self.services.unsuspend(task);
-        if !has_ended {
-            self.release_from_holds(task);
+        if !has_exited {
+            self.clear_task_holds(task);
         }
         self.jobs.add_attempt(task, attempt);
-        self.retries.note_adopted(task, host);
-        self.effects.push(Effect::Record(Record::Given { task, attempt, host }));
+        self.retries.record_adoption(task, host);
+        self.effects.push(ManagerEffect::Record(ManagerRecord::AttemptAssigned { task, attempt, host }));
     }
 
-    /// Returns the message to stop that a running attempt would have got if its host had been connected.
-    fn missed_stop(&self, task: TaskId, attempt: AttemptId) -> Option<ToAgent> {
+    /// Returns the stop request, if any, that a running attempt missed while its host was disconnected.
+    fn missed_stop_message(&self, task: TaskId, attempt: AttemptId) -> Option<ToAgent> {
         match self.services.contains(task.job) {
             true => (!self.services.is_running(task.job)).then_some(ToAgent::Retire { attempt }),
             false => self.is_stopping_tasks().then_some(ToAgent::Cancel { attempt }),
         }
     }
 
-    /// Logs the starts since the previous tick that were left out because the tasks are short, if they are still running.
-    pub(super) fn save_skipped_starts(&mut self) {
-        for (attempt, since) in self.workers.started_since_tick() {
-            if self.jobs[self.workers.attempt(attempt).task.job].pace.is_short() {
-                let saved = Saved::Running { attempt, elapsed: self.now.since(since) };
-                self.effects.push(Effect::Record(Record::Saved(saved)));
+    /// Journals the start times of short tasks that started since the previous tick and are still running. For
+    /// efficiency, these are not journaled when the tasks start.
+    pub(super) fn save_deferred_starts(&mut self) {
+        for (attempt, started_at) in self.workers.started_since_tick() {
+            if self.jobs[self.workers.attempt(attempt).task.job].durations.are_short() {
+                let state = SavedState::Running { attempt, elapsed: self.now.since(started_at) };
+                self.effects.push(ManagerEffect::Record(ManagerRecord::Saved(state)));
             }
         }
     }

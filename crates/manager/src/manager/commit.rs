@@ -1,74 +1,87 @@
-//! Tasks that have run well and whose files are being put in their places. They are COMPLETED only when the files are
-//! there, so that tasks that wait for them find the files.
+//! Commits the output files of successful tasks.
+//!
+//! A task becomes COMPLETED only after its files have reached their destinations, so that dependent tasks can read
+//! them.
 
 use std::time::Duration;
 
 use titan_proto::id::{AttemptId, TaskId};
 
 use super::Manager;
-use crate::effect::{Effect, Kept, Record, Report};
+use crate::effect::{AcceptedResult, ManagerEffect, ManagerRecord, ManagerReport};
 
 impl Manager {
-    /// Has the files of a task put in their places. The attempt's result is kept, and its worker is done with it.
-    pub(super) fn commit(&mut self, kept: Kept) {
-        let task = kept.task;
-        let before = self.jobs.start_commit(kept);
-        self.leave_workers(task, before, Some(kept.attempt));
-        self.effects.push(Effect::Record(Record::Kept(kept)));
-        self.effects.push(Effect::Commit { task });
+    /// Starts committing a task's output files. The result is already stored, so the task no longer needs a worker.
+    pub(super) fn start_commit(&mut self, result: AcceptedResult) {
+        let task = result.task;
+        let previous_state = self.jobs.start_commit(result);
+        self.unschedule_task(task, previous_state, Some(result.attempt));
+        self.effects.push(ManagerEffect::Record(ManagerRecord::ResultAccepted(result)));
+        self.effects.push(ManagerEffect::Commit { task });
     }
 
-    pub(super) fn on_committed(&mut self, task: TaskId, problem: Option<String>) {
-        let Some(&kept) = self.jobs.commits().get(&task) else { return };
-        let Some(reason) = problem else { return self.complete(kept) };
-        let Kept { host, process, .. } = kept;
-        let attempt = self.jobs[task].failures + 1;
-        let wait = Duration::ZERO;
-        let report = Report::AttemptFailed { task, host, reason: reason.clone(), attempt, of: attempt, wait, process };
-        self.effects.push(Effect::Report(report));
-        self.fail_task(task, reason, Some(kept.into()));
+    pub(super) fn on_committed(&mut self, task: TaskId, error: Option<String>) {
+        let Some(&result) = self.jobs.commits().get(&task) else { return };
+        let Some(reason) = error else { return self.complete_task(result) };
+        let AcceptedResult { host, process, .. } = result;
+        let attempt_number = self.jobs[task].failures + 1;
+        let retry_after = Duration::ZERO;
+        let report = ManagerReport::AttemptFailed {
+            task,
+            host,
+            reason: reason.clone(),
+            attempt_number,
+            max_attempts: attempt_number,
+            retry_after,
+            process,
+        };
+        self.effects.push(ManagerEffect::Report(report));
+        self.fail_task(task, reason, Some(result.into()));
     }
 
-    /// Gives a task up for this run only. Nothing is recorded, so the log still has its result as waiting to be committed.
-    pub(super) fn on_undelivered(&mut self, task: TaskId) {
+    /// Cancels a committing task without journaling the cancellation, so that the next manager retries the commit.
+    pub(super) fn on_commit_aborted(&mut self, task: TaskId) {
         if self.jobs.commits().contains_key(&task) {
-            self.halt_other_jobs();
+            self.halt_if_multiple_jobs();
             self.cancel_task(task, None);
             self.effects
-                .retain(|effect| !matches!(effect, Effect::Record(Record::Ended { end, .. }) if end.task == task));
+                .retain(|effect| !matches!(effect, ManagerEffect::Record(ManagerRecord::TaskFinished { outcome, .. }) if outcome.task == task));
         }
     }
 
-    /// Interrupts a task, so that the loss of its result does not count as its failure.
-    pub(super) fn on_unstored(&mut self, attempt: AttemptId) {
-        if let Some(held) = self
+    /// Cancels the task of an attempt whose result could not be stored, so that the error does not count as a failure
+    /// of the task.
+    pub(super) fn on_store_failed(&mut self, attempt: AttemptId) {
+        if let Some(assignment) = self
             .workers
             .attempts()
             .get(&attempt)
-            .filter(|it| it.phase.is_live() && !self.services.contains(it.task.job))
+            .filter(|assignment| assignment.phase.is_live() && !self.services.contains(assignment.task.job))
         {
-            let task = held.task;
-            self.halt_other_jobs();
+            let task = assignment.task;
+            self.halt_if_multiple_jobs();
             self.on_cancel_task(task, None);
         }
     }
 
-    /// Other jobs must not take a task's interruption for its end: dependents would start, and services would shut down.
-    fn halt_other_jobs(&mut self) {
+    /// Halts the batch before a task is interrupted, if there are other jobs. They would otherwise treat the task as
+    /// finished: dependent tasks would start, and services would shut down.
+    fn halt_if_multiple_jobs(&mut self) {
         if self.jobs.ids().len() > 1 {
             self.on_halt();
         }
     }
 
     pub(super) fn on_abandon(&mut self) {
-        // A follower that has every result keeps them, even if it never hears of the end.
+        // A follower that has received every result finishes normally, even if the leader's final notification never
+        // arrives.
         let counts = self.jobs.counts();
-        if self.config.follows && self.jobs.have_all_ended(self.is_stopping()) && counts.cancelled == 0 {
-            self.shutdown.follow(self.shutdown.end(&self.config, counts));
+        if self.config.is_follower && self.jobs.have_all_finished(self.is_stopping()) && counts.cancelled == 0 {
+            self.shutdown.record_leader_finish(self.shutdown.finish_reason(&self.config, counts));
         }
-        self.recovery.give_up();
+        self.recovery.stop_awaiting_all();
         self.on_cancel();
-        for worker in self.workers.which(|_| true) {
+        for worker in self.workers.ids_where(|_| true) {
             self.on_session_lost(worker, true);
         }
         while let Some((&task, _)) = self.jobs.commits().first_key_value() {

@@ -4,8 +4,8 @@ use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::ToAgent;
 
 use super::Manager;
-use crate::control::{Control, Controls, RequestId, Values};
-use crate::effect::{Effect, Record, Report};
+use crate::control::{ControlCommand, ControlState, ParameterValues, RequestId};
+use crate::effect::{ManagerEffect, ManagerRecord, ManagerReport};
 use crate::event::{HostId, JobSpec, WorkerId};
 
 pub(super) const CANCELLED_BY_USER: &str = "cancelled by 'titan cancel'";
@@ -13,8 +13,8 @@ pub(super) const CANCELLED_BY_USER: &str = "cancelled by 'titan cancel'";
 const ONLY_JOB: JobId = JobId(0);
 
 impl Manager {
-    /// Returns the user's changes so far, including those made under earlier managers.
-    pub fn controls(&self) -> &Controls {
+    /// Returns the cumulative effect of the user's control commands, including those sent to previous managers.
+    pub fn controls(&self) -> &ControlState {
         &self.controls
     }
 
@@ -25,81 +25,85 @@ impl Manager {
 
     /// Returns true if a task has not finished running.
     pub fn can_cancel(&self, task: TaskId) -> bool {
-        !self.jobs.state(task).is_over()
+        !self.jobs.state(task).is_done_running()
     }
 
-    pub(super) fn on_control(&mut self, request: RequestId, control: Control) {
+    pub(super) fn on_control(&mut self, request: RequestId, control: ControlCommand) {
         self.controls.apply(request, &control);
-        self.effects.push(Effect::Record(Record::Control { request, control: control.clone() }));
-        self.effects.push(Effect::Report(Report::Control(control.clone())));
+        self.effects.push(ManagerEffect::Record(ManagerRecord::Control { request, control: control.clone() }));
+        self.effects.push(ManagerEffect::Report(ManagerReport::Control(control.clone())));
         match control {
-            Control::Retry(tasks) => self.retry(&tasks),
-            // The records that follow say what became of the tasks.
-            _ if self.config.follows => {}
-            Control::Cancel(tasks) => {
+            ControlCommand::Retry(tasks) => self.retry_failed_tasks(&tasks),
+            // A follower learns the effects of the other commands from the leader's subsequent records.
+            _ if self.config.is_follower => {}
+            ControlCommand::Cancel(tasks) => {
                 tasks.into_iter().for_each(|task| self.on_cancel_task(task, Some(CANCELLED_BY_USER)));
             }
-            Control::Pause => self.recall_queued(|_, _| true),
-            Control::Unpause => {}
-            Control::Add(_) if self.jobs[ONLY_JOB].spec.closed => self.append_added(),
-            Control::Add(_) => {}
-            Control::Drain(_) | Control::Undrain(_) => self.review_drain(),
-            Control::Down(hosts) => {
+            ControlCommand::Pause => self.recall_queued(|_, _| true),
+            ControlCommand::Unpause => {}
+            ControlCommand::AddValues(_) if self.jobs[ONLY_JOB].spec.is_closed => self.append_pending_values(),
+            ControlCommand::AddValues(_) => {}
+            ControlCommand::Drain(_) | ControlCommand::Undrain(_) => self.apply_drain_change(),
+            ControlCommand::DeclareDead(hosts) => {
                 hosts.into_iter().for_each(|host| self.declare_dead(host));
-                self.review_drain();
+                self.apply_drain_change();
             }
-            Control::Slots(hosts, _) => {
-                self.workers.which(|worker| hosts.contains(&worker.host)).into_iter().for_each(|it| self.set_slots(it));
+            ControlCommand::SetSlots(hosts, _) => {
+                self.workers
+                    .ids_where(|worker| hosts.contains(&worker.host))
+                    .into_iter()
+                    .for_each(|worker| self.apply_slot_override(worker));
                 self.recall_queued(|_, host| hosts.contains(&host));
             }
         }
     }
 
-    /// Makes tasks of the values that the user has added.
-    pub(super) fn append_added(&mut self) {
-        while !self.config.follows
-            && let Some((request, values)) = self.controls.added.pop_front()
+    /// Creates tasks from the values that the user has added.
+    pub(super) fn append_pending_values(&mut self) {
+        while !self.config.is_follower
+            && let Some((request, values)) = self.controls.pending_additions.pop_front()
         {
-            let first = TaskId { job: ONLY_JOB, index: self.jobs[ONLY_JOB].spec.tasks };
-            self.append(request, first, values);
+            let first_task = TaskId { job: ONLY_JOB, index: self.jobs[ONLY_JOB].spec.task_count };
+            self.append_values(request, first_task, values);
         }
     }
 
-    /// Grows a job by added values, even if it is closed. Does nothing if it has these tasks already.
-    pub(super) fn append(&mut self, request: RequestId, first: TaskId, values: Vec<Values>) {
-        if self.jobs.get(first.job).is_none_or(|job| job.spec.tasks != first.index) {
+    /// Appends one task per set of values to a job, even if the job is closed. Does nothing if these tasks already
+    /// exist.
+    pub(super) fn append_values(&mut self, request: RequestId, first_task: TaskId, values: Vec<ParameterValues>) {
+        if self.jobs.get(first_task.job).is_none_or(|job| job.spec.task_count != first_task.index) {
             return;
         }
-        if self.jobs[first.job].is_over() && !values.is_empty() {
-            self.services.add_user(first.job, &self.jobs[first.job].spec.after);
+        if self.jobs[first_task.job].is_finished() && !values.is_empty() {
+            self.services.add_user(first_task.job, &self.jobs[first_task.job].spec.dependencies);
         }
-        let tasks = values.len() as u32;
-        self.controls.note_appended(request);
-        self.effects.push(Effect::Record(Record::Appended { request, first, values }));
-        self.grow(first.job, tasks);
+        let task_count = values.len() as u32;
+        self.controls.mark_appended(request);
+        self.effects.push(ManagerEffect::Record(ManagerRecord::ValuesAppended { request, first_task, values }));
+        self.grow_job(first_task.job, task_count);
     }
 
-    /// Asks for the attempts that have not started and that meet a condition. Replicas of services stay.
-    pub(super) fn recall_queued(&mut self, is_wanted: impl Fn(&Self, HostId) -> bool) {
-        let workers = self.workers.values().filter(|worker| is_wanted(self, worker.host));
+    /// Recalls the queued attempts on all hosts that match a predicate. Service replicas are not recalled.
+    pub(super) fn recall_queued(&mut self, matches_host: impl Fn(&Self, HostId) -> bool) {
+        let workers = self.workers.values().filter(|worker| matches_host(self, worker.host));
         let attempts = workers.flat_map(|worker| worker.attempts.iter().copied());
-        let is_task = |attempt: &AttemptId| !self.services.contains(self.workers.attempt(*attempt).task.job);
-        self.workers.recall(attempts.filter(is_task).collect::<Vec<_>>(), &mut self.effects);
+        let is_regular_task = |attempt: &AttemptId| !self.services.contains(self.workers.attempt(*attempt).task.job);
+        self.workers.recall(attempts.filter(is_regular_task).collect::<Vec<_>>(), &mut self.effects);
     }
 
     fn declare_dead(&mut self, host: HostId) {
-        for worker in self.workers.which(|worker| worker.host == host) {
+        for worker in self.workers.ids_where(|worker| worker.host == host) {
             self.on_session_lost(worker, true);
-            self.effects.push(Effect::EndSession { worker });
+            self.effects.push(ManagerEffect::CloseSession { worker });
         }
-        self.release_host(host);
+        self.mark_host_clean(host);
     }
 
-    /// Gives a worker the slots that the user has set for its host, if any.
-    pub(super) fn set_slots(&mut self, id: WorkerId) {
-        let Some(&slots) = self.controls.slots.get(&self.workers[&id].host) else { return };
+    /// Applies the slot count that the user has set for a worker's host, if any.
+    pub(super) fn apply_slot_override(&mut self, id: WorkerId) {
+        let Some(&slots) = self.controls.slot_overrides.get(&self.workers[&id].host) else { return };
         self.workers.set_slots(id, slots);
         self.queue.request_review();
-        self.effects.push(Effect::Send { worker: id, message: ToAgent::Slots { slots } });
+        self.effects.push(ManagerEffect::Send { worker: id, message: ToAgent::SetSlots { slots } });
     }
 }

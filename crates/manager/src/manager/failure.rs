@@ -1,209 +1,250 @@
-//! Attempts that failed or were lost. Decides whether their task is tried again, and on which hosts it isn't.
+//! Handles failed and lost attempts: decides whether a task is retried, and which hosts the retry must avoid.
 
 use std::time::Duration;
 
 use titan_proto::id::{AttemptId, TaskId};
-use titan_proto::message::Fault;
+use titan_proto::message::FailureCause;
 
 use super::Manager;
-use super::services::{EMPTIED, LOST_BEFORE_KEPT};
-use crate::effect::{Effect, Record, Report};
+use super::services::{DATA_LOST_REASON, OUTPUTS_LOST_REASON};
+use crate::effect::{ManagerEffect, ManagerRecord, ManagerReport};
 use crate::event::HostId;
-use crate::saved::{Saved, Tried};
-use crate::state::retries::retry_wait;
-use crate::worker::Phase;
+use crate::saved_state::{AttemptInfo, SavedState};
+use crate::state::retries::retry_delay;
+use crate::worker::AttemptPhase;
 
-/// Number of losses after which a task isn't given again to the host that lost it last, if there is another host.
-const LOSSES_TO_AVOID: u32 = 2;
+/// Number of lost attempts after which a task avoids the host of its latest loss, if another host is available.
+const AVOID_HOST_AFTER_LOSSES: u32 = 2;
 
 impl Manager {
-    /// Handles an attempt that failed. `has_result`: its output until the failure is there.
-    pub(super) fn on_attempt_failed(&mut self, tried: Tried, fault: Fault, reason: &str, has_result: bool) {
-        let Tried { task, attempt, host, .. } = tried;
-        let is_its_own = match fault {
-            // A second attempt that fails does no harm to the first one, which goes on.
-            Fault::Task | Fault::Inputs => !self.is_in_addition(task, attempt),
-            // The failure counts as a try if the task can't go elsewhere.
-            Fault::Machine => !self.may_go_elsewhere(task, host),
-            Fault::Host | Fault::Setup | Fault::Busy | Fault::Preempted => false,
+    /// Handles a failed attempt. `has_result` is true if the output that it produced before failing was received.
+    pub(super) fn on_attempt_failed(
+        &mut self,
+        attempt_info: AttemptInfo,
+        cause: FailureCause,
+        reason: &str,
+        has_result: bool,
+    ) {
+        let AttemptInfo { task, attempt, host, .. } = attempt_info;
+        let is_task_fault = match cause {
+            // A failed speculative attempt does not count against the task, because the first attempt is still running.
+            FailureCause::Task | FailureCause::InputsChanged => !self.is_speculative(task, attempt),
+            // The failure uses up a retry only if the task cannot move to another host.
+            FailureCause::HostDegraded => !self.has_alternative_host(task, host),
+            FailureCause::HostUnsuitable | FailureCause::Setup | FailureCause::GpuBusy | FailureCause::Preempted => {
+                false
+            }
         };
-        // The setup of a job fails for each of its tasks, but that is only one fault of the host.
-        let is_known = fault == Fault::Setup && self.jobs[task.job].unusable.contains_key(&host);
+        // A failed setup is reported for each task of the job, but counts as only one host fault.
+        let is_repeated_setup_failure =
+            cause == FailureCause::Setup && self.jobs[task.job].excluded_hosts.contains_key(&host);
         self.jobs.remove_attempt(task, attempt);
-        let (report, end) =
-            if is_its_own { self.count_failure(tried, reason) } else { self.exclude(tried, fault, reason) };
+        let (report, final_error) = if is_task_fault {
+            self.record_task_failure(attempt_info, reason)
+        } else {
+            self.exclude_host(attempt_info, cause, reason)
+        };
         if self.is_updating(task.job) {
-            self.services.note_update_failure(task, attempt, reason);
+            self.services.record_update_failure(task, attempt, reason);
         }
-        let end = end.filter(|reason| !self.suspend(task, reason));
-        let kept = end.as_ref().map(|_| tried).filter(|_| has_result);
-        self.effects.push(match kept {
-            Some(_) => Effect::Keep { attempt, task, is_empty: false },
-            None => Effect::Discard { attempt },
+        let final_error = final_error.filter(|reason| !self.try_suspend(task, reason));
+        let accepted_attempt = final_error.as_ref().map(|_| attempt_info).filter(|_| has_result);
+        self.effects.push(match accepted_attempt {
+            Some(_) => ManagerEffect::AcceptResult { attempt, task, is_empty: false },
+            None => ManagerEffect::DiscardResult { attempt },
         });
-        self.services.note_replica_failed(task, reason);
-        let record = Record::AttemptFailed { task, attempt, host, reason: reason.to_owned(), is_its_own };
-        self.effects.extend([Effect::Record(record), Effect::Report(report)]);
-        match end {
+        self.services.record_replica_failure(task, reason);
+        let record = ManagerRecord::AttemptFailed { task, attempt, host, reason: reason.to_owned(), is_task_fault };
+        self.effects.extend([ManagerEffect::Record(record), ManagerEffect::Report(report)]);
+        match final_error {
             Some(reason) => {
-                self.services.note_service_failed(task, &reason);
-                self.fail_task(task, reason, kept);
+                self.services.record_permanent_failure(task, &reason);
+                self.fail_task(task, reason, accepted_attempt);
             }
             None => {
-                self.save_retries(task);
-                self.wait_again(task);
+                self.save_retry_state(task);
+                self.reschedule(task);
             }
         }
-        if matches!(fault, Fault::Machine | Fault::Setup) && !is_known {
-            self.count_host_fault(host, reason);
+        if matches!(cause, FailureCause::HostDegraded | FailureCause::Setup) && !is_repeated_setup_failure {
+            self.record_host_fault(host, reason);
         }
     }
 
-    /// Returns true if an attempt was begun beside an earlier one that runs on a HEALTHY worker.
-    fn is_in_addition(&self, task: TaskId, attempt: AttemptId) -> bool {
-        let is_running = |other| self.workers.attempt(other).phase == Phase::Running && self.workers.is_heard(other);
-        self.jobs.state(task).live().any(|other| other < attempt && is_running(other))
+    /// Returns true if an earlier attempt of the same task is still running on a HEALTHY worker.
+    fn is_speculative(&self, task: TaskId, attempt: AttemptId) -> bool {
+        let is_running = |other| {
+            self.workers.attempt(other).phase == AttemptPhase::Running && self.workers.is_on_healthy_worker(other)
+        };
+        self.jobs.state(task).live_attempts().any(|other| other < attempt && is_running(other))
     }
 
-    /// Counts a failure of the task itself. Returns the report, and the reason of the failure if that was the task's last try.
-    fn count_failure(&mut self, tried: Tried, reason: &str) -> (Report, Option<String>) {
-        let Tried { task, host, process, .. } = tried;
-        let loses_work = self.loses_work(task.job);
+    /// Records a failure that the task caused. Returns the report, and the task's final error if no retries remain.
+    fn record_task_failure(&mut self, attempt_info: AttemptInfo, reason: &str) -> (ManagerReport, Option<String>) {
+        let AttemptInfo { task, host, process, .. } = attempt_info;
+        let loses_data = self.restart_loses_data(task.job);
         self.jobs[task].failures += 1;
         let spec = &self.jobs[task.job].spec;
-        let retries = if self.services.is_retired(task.job) || loses_work { 0 } else { spec.retries };
-        let attempt = self.jobs[task].failures;
-        let of = retries.saturating_add(1);
-        let wait = if attempt < of { retry_wait(spec, attempt, process.is_some()) } else { Duration::ZERO };
-        self.retries.note_failure(tried, (!wait.is_zero()).then_some(self.now + wait));
-        let report = Report::AttemptFailed { task, host, reason: reason.to_owned(), attempt, of, wait, process };
-        let end = if loses_work { format!("{reason}; {EMPTIED}") } else { reason.to_owned() };
-        (report, (attempt >= of).then_some(end))
+        let retries = if self.services.is_retired(task.job) || loses_data { 0 } else { spec.retries };
+        let attempt_number = self.jobs[task].failures;
+        let max_attempts = retries.saturating_add(1);
+        let retry_after = if attempt_number < max_attempts {
+            retry_delay(spec, attempt_number, process.is_some())
+        } else {
+            Duration::ZERO
+        };
+        self.retries.record_failure(attempt_info, (!retry_after.is_zero()).then_some(self.now + retry_after));
+        let report = ManagerReport::AttemptFailed {
+            task,
+            host,
+            reason: reason.to_owned(),
+            attempt_number,
+            max_attempts,
+            retry_after,
+            process,
+        };
+        let final_reason = if loses_data { format!("{reason}; {DATA_LOST_REASON}") } else { reason.to_owned() };
+        (report, (attempt_number >= max_attempts).then_some(final_reason))
     }
 
-    /// Returns true if another host could take a task, or may be able to when it is up.
-    fn may_go_elsewhere(&self, task: TaskId, host: HostId) -> bool {
-        let is_other = |other: HostId| other != host && !self.controls.drained.contains(&other);
-        self.hosts.starting().any(|other| is_other(other) && !self.is_excluded(task, other))
-            || self.workers.values().any(|worker| is_other(worker.host) && self.could_take(task, worker))
+    /// Returns true if another host can run the task, or is still starting and may be able to.
+    fn has_alternative_host(&self, task: TaskId, host: HostId) -> bool {
+        let is_alternative = |other: HostId| other != host && !self.controls.drained_hosts.contains(&other);
+        self.hosts.starting().any(|other| is_alternative(other) && !self.is_excluded(task, other))
+            || self.workers.values().any(|worker| is_alternative(worker.host) && self.can_run(task, worker))
     }
 
-    /// Keeps a task away from a host for good, or its whole job if the setup has failed. Returns the report, and the reason of the
-    /// failure if no host is left for the task.
-    fn exclude(&mut self, tried: Tried, fault: Fault, reason: &str) -> (Report, Option<String>) {
-        let Tried { task, host, .. } = tried;
-        let is_job_affected = match fault {
-            Fault::Setup => self.jobs.exclude_host(task.job, host, reason.to_owned()),
-            _ => fault == Fault::Host && self.jobs.count_lack(task.job, host),
+    /// Permanently excludes a host for a task, or for the entire job if its setup failed. Returns the report, and the
+    /// task's final error if no suitable host remains.
+    fn exclude_host(
+        &mut self,
+        attempt_info: AttemptInfo,
+        cause: FailureCause,
+        reason: &str,
+    ) -> (ManagerReport, Option<String>) {
+        let AttemptInfo { task, host, .. } = attempt_info;
+        let is_job_affected = match cause {
+            FailureCause::Setup => self.jobs.exclude_host(task.job, host, reason.to_owned()),
+            _ => cause == FailureCause::HostUnsuitable && self.jobs.record_rejection(task.job, host),
         };
         if is_job_affected {
-            self.queue.set_apart(task.job);
+            self.queue.assign_unique_class(task.job);
         }
-        self.retries.note_host_failure(tried, (fault != Fault::Setup).then_some(reason));
-        let report = if fault == Fault::Setup {
-            self.save(Saved::JobExcluded { job: task.job, host, reason: reason.to_owned() });
+        self.retries.record_host_failure(attempt_info, (cause != FailureCause::Setup).then_some(reason));
+        let report = if cause == FailureCause::Setup {
+            self.save_state(SavedState::JobExcluded { job: task.job, host, reason: reason.to_owned() });
             self.queue.request_review();
-            Report::SetupFailed { task, host, reason: reason.to_owned() }
+            ManagerReport::SetupFailed { task, host, reason: reason.to_owned() }
         } else {
-            self.save(Saved::TaskExcluded { task, host, reason: reason.to_owned() });
-            Report::HostLacks { task, host, reason: reason.to_owned() }
+            self.save_state(SavedState::TaskExcluded { task, host, reason: reason.to_owned() });
+            ManagerReport::HostExcluded { task, host, reason: reason.to_owned() }
         };
-        (report, (self.jobs.is_pending(task) && self.is_unmeetable(task)).then(|| self.unmet_reason(task)))
+        (report, (self.jobs.is_pending(task) && self.is_unschedulable(task)).then(|| self.unschedulable_reason(task)))
     }
 
-    /// Handles an attempt that was lost with its worker. Returns the task if it goes on and that
-    /// attempt was live, or kept it from starting.
+    /// Handles an attempt that was lost with its worker. Returns the task if it needs rescheduling.
+    ///
+    /// Returns `None` if the loss fails or suspends the task, or if the attempt was already cancelled and the task was
+    /// not waiting for it to stop.
     pub(super) fn on_attempt_lost(&mut self, attempt: AttemptId, host: HostId) -> Option<TaskId> {
-        let held = self.release(attempt);
-        self.effects.push(Effect::Discard { attempt });
-        if !held.phase.is_live() {
-            return self.fencing.remove_leftover(held.task, attempt).then_some(held.task);
+        let assignment = self.release_attempt(attempt);
+        self.effects.push(ManagerEffect::DiscardResult { attempt });
+        if !assignment.phase.is_live() {
+            return self.fencing.remove_stopping_attempt(assignment.task, attempt).then_some(assignment.task);
         }
-        self.jobs.remove_attempt(held.task, attempt);
-        self.jobs[held.task].losses += u32::from(held.phase == Phase::Running);
-        let losses = self.jobs[held.task].losses;
-        // A single loss may be the network's fault. A task that is lost with its host again and again goes elsewhere.
-        if losses >= LOSSES_TO_AVOID {
-            self.retries.avoid(held.task, host);
+        self.jobs.remove_attempt(assignment.task, attempt);
+        self.jobs[assignment.task].losses += u32::from(assignment.phase == AttemptPhase::Running);
+        let losses = self.jobs[assignment.task].losses;
+        // A single loss may be a network problem, so only repeated losses move the task to another host.
+        if losses >= AVOID_HOST_AFTER_LOSSES {
+            self.retries.avoid_host(assignment.task, host);
         }
-        let is_retired = self.services.is_retired(held.task.job) && self.jobs[held.task.job].spec.commits;
-        if (losses < self.config.crash_limit && !is_retired) || !self.jobs.is_pending(held.task) {
-            return Some(held.task);
+        let has_lost_outputs =
+            self.services.is_retired(assignment.task.job) && self.jobs[assignment.task.job].spec.commits_outputs;
+        if (losses < self.config.crash_limit && !has_lost_outputs) || !self.jobs.is_pending(assignment.task) {
+            return Some(assignment.task);
         }
-        let attempts = if losses == 1 { "attempt" } else { "attempts" };
-        let reason = match is_retired {
-            true => LOST_BEFORE_KEPT.to_owned(),
-            false => format!("the task lost its agent on {losses} {attempts}"),
+        let noun = if losses == 1 { "attempt" } else { "attempts" };
+        let reason = match has_lost_outputs {
+            true => OUTPUTS_LOST_REASON.to_owned(),
+            false => format!("the task lost its agent on {losses} {noun}"),
         };
-        if !self.suspend(held.task, &reason) {
-            self.services.note_service_failed(held.task, &reason);
-            self.fail_task(held.task, reason, None);
+        if !self.try_suspend(assignment.task, &reason) {
+            self.services.record_permanent_failure(assignment.task, &reason);
+            self.fail_task(assignment.task, reason, None);
         }
         None
     }
 
-    /// Puts a task without a live attempt back into the queue, or cancels it if no more tasks start.
-    pub(super) fn wait_again(&mut self, task: TaskId) {
+    /// Decides what happens to an unfinished task after an attempt has ended or its retry delay has elapsed. Usually
+    /// the task is requeued; it is cancelled if the batch is stopping.
+    pub(super) fn reschedule(&mut self, task: TaskId) {
         if !self.jobs.is_pending(task) {
-            self.wait_beside_silent(task);
+            self.requeue_if_unresponsive(task);
         } else if self.is_awaited(task) {
-            // Another attempt may be running.
+            // An attempt of a previous manager may still be running, and will be adopted when its host reports.
         } else if self.is_stopping() {
             self.cancel_task(task, None);
         } else if self.services.is_retired(task.job) {
-            self.end_unrun(task);
+            self.complete_stopped_replica(task);
         } else if self.is_held(task) {
-            // The task may still run somewhere, and comes back when that has certainly ended.
-        } else if self.jobs.may_begin(task) {
-            self.queue_again(task);
+            // The task may still be running elsewhere. It is rescheduled when its hold is released.
+        } else if self.jobs.are_dependencies_satisfied(task) {
+            self.enqueue_or_delay(task);
         } else {
-            // An earlier manager started it when its dependencies were met. They may not be met any more.
-            self.look_at_task(task);
+            // A previous manager started the task when its dependencies were satisfied, which may no longer be the
+            // case.
+            self.reevaluate_task(task);
         }
     }
 
-    /// Queues a task for other workers if its only attempt is on a silent one, and returns true if so.
-    pub(super) fn wait_beside_silent(&mut self, task: TaskId) -> bool {
-        let is_silent = |attempt| self.workers.holder(attempt).is_some_and(|worker| !worker.is_healthy());
-        let is_alone = self.jobs.state(task).live().count() == 1 && self.jobs.state(task).live().all(is_silent);
-        let waits = is_alone && self.may_start_copy(task) && !self.is_stopping();
-        if waits {
-            self.queue_again(task);
+    /// Requeues a task if its only attempt is on an unresponsive worker and may overlap with a new one. Returns true if
+    /// the task was requeued.
+    pub(super) fn requeue_if_unresponsive(&mut self, task: TaskId) -> bool {
+        let is_unresponsive = |attempt| self.workers.worker_of(attempt).is_some_and(|worker| !worker.is_healthy());
+        let is_only_attempt_unresponsive = self.jobs.state(task).live_attempts().count() == 1
+            && self.jobs.state(task).live_attempts().all(is_unresponsive);
+        let should_requeue = is_only_attempt_unresponsive && self.may_start_second_attempt(task) && !self.is_stopping();
+        if should_requeue {
+            self.enqueue_or_delay(task);
         }
-        waits
+        should_requeue
     }
 
-    /// Returns true if another attempt may start at a task that has one.
-    fn may_start_copy(&self, task: TaskId) -> bool {
+    /// Returns true if a task that already has a live attempt may get a second one.
+    fn may_start_second_attempt(&self, task: TaskId) -> bool {
         let is_replaceable = self.services.is_running(task.job) && !self.services.is_suspended(task);
         (is_replaceable || !self.services.contains(task.job))
-            && self.jobs.may_run_twice(task)
-            && self.jobs.may_begin(task)
+            && self.jobs.allows_overlap(task)
+            && self.jobs.are_dependencies_satisfied(task)
     }
 
-    /// Queues a task for a worker, or lets it wait until it may be tried again. A task that has had trouble is queued
-    /// by itself, because other tasks of its kind may go to hosts where it may not.
-    pub(super) fn queue_again(&mut self, task: TaskId) {
-        if self.retries.delay(task) || self.queue.contains(task) {
-            // It may have been queued beside an attempt that has gone since.
+    /// Queues a task, or delays it until its retry is due.
+    ///
+    /// A task with retry state is queued individually instead of in its class, because it may have to avoid hosts that
+    /// the other tasks of the class can use.
+    pub(super) fn enqueue_or_delay(&mut self, task: TaskId) {
+        if self.retries.try_delay(task) || self.queue.contains(task) {
+            // The task is now delayed, or was already queued while its previous attempt was still live.
         } else if self.jobs.is_pending(task) && !self.retries.contains(task) {
-            // A host may give back thousands of tasks. Queued as fresh ones, only the first of them is looked at at each event, not all.
+            // A lost host may return thousands of tasks. Queue them as fresh tasks, so that each event examines only
+            // the first one.
             self.queue.add(task);
         } else {
-            self.queue.give_back(task);
+            self.queue.requeue(task);
         }
     }
 
-    /// Removes a task from those that came back to the queue and from those that wait for their next try.
-    pub(super) fn withdraw(&mut self, task: TaskId) {
-        self.queue.withdraw(task);
-        self.retries.undelay(task);
+    /// Removes a task from the requeued tasks, and cancels its retry delay.
+    pub(super) fn cancel_requeue(&mut self, task: TaskId) {
+        self.queue.remove_requeued(task);
+        self.retries.cancel_delay(task);
     }
 
-    /// Logs the counters and the retry wait of a task, unless it has finished.
-    pub(super) fn save_retries(&mut self, task: TaskId) {
-        if !self.jobs.state(task).is_over() {
-            self.save(self.retries.saved(task, &self.jobs, self.now));
+    /// Journals a task's counters and retry delay, unless the task has finished running.
+    pub(super) fn save_retry_state(&mut self, task: TaskId) {
+        if !self.jobs.state(task).is_done_running() {
+            self.save_state(self.retries.saved_state(task, &self.jobs, self.now));
         }
     }
 }

@@ -1,207 +1,231 @@
-//! Workers that join, fall silent, speak again and are lost; hosts that are started and given up.
+//! Tracks the health of workers and hosts: joins, heartbeat timeouts, reconnections and lost sessions.
 
 use titan_collections::SortedSet;
 use titan_proto::id::TaskId;
 
 use super::Manager;
-use crate::effect::{Effect, Report};
-use crate::event::{Capacity, HostId, WorkerId};
-use crate::state::fencing::Holder;
-use crate::state::hosts::HostState;
-use crate::worker::{Attempt, Liveness, Phase, Worker};
+use crate::effect::{ManagerEffect, ManagerReport};
+use crate::event::{HostId, WorkerCapacity, WorkerId};
+use crate::state::fencing::AwaitedAgent;
+use crate::state::hosts::HostAvailability;
+use crate::worker::{AssignedAttempt, AttemptPhase, Liveness, Worker};
 
 impl Manager {
     pub(super) fn on_host_starting(&mut self, host: HostId) {
-        if self.config.waits_at_start {
+        if self.config.waits_for_initial_hosts {
             self.hosts.wait_for(host, self.now);
         }
-        self.hosts.set(host, HostState::Starting);
+        self.hosts.set(host, HostAvailability::Starting);
         self.recovery.expect_host(host);
     }
 
     pub(super) fn on_host_down(&mut self, host: HostId) {
         if let Some(worker) = self.hosts.worker_on(host) {
-            self.lose(worker, false);
+            self.remove_lost_worker(worker, false);
         }
-        self.hosts.set(host, HostState::Down);
-        self.stop_awaiting(host);
+        self.hosts.set(host, HostAvailability::Down);
+        self.stop_awaiting_host(host);
         self.queue.request_review();
     }
 
-    pub(super) fn on_worker_joined(&mut self, host: HostId, worker: WorkerId, capacity: Capacity) {
-        assert!(capacity.slots > 0, "a worker has a slot");
-        if let Some(HostState::Up(before)) = self.hosts.set(host, HostState::Up(worker)) {
-            self.lose(before, false);
+    pub(super) fn on_worker_joined(&mut self, host: HostId, worker: WorkerId, capacity: WorkerCapacity) {
+        assert!(capacity.slots > 0, "a worker must have at least one slot");
+        if let Some(HostAvailability::Up(previous_worker)) = self.hosts.set(host, HostAvailability::Up(worker)) {
+            self.remove_lost_worker(previous_worker, false);
         }
         self.queue.request_review();
-        let joined = Worker::new(host, capacity, self.now);
-        let slot_bytes = joined.slot_bytes();
-        let task_bytes = self.jobs.min_slot_bytes();
-        if task_bytes > slot_bytes {
-            self.effects.push(Effect::Report(Report::TooSmall { host, slot_bytes, task_bytes }));
+        let new_worker = Worker::new(host, capacity, self.now);
+        let slot_bytes = new_worker.slot_bytes();
+        let required_bytes = self.jobs.min_slot_bytes();
+        if required_bytes > slot_bytes {
+            self.effects.push(ManagerEffect::Report(ManagerReport::InsufficientMemory {
+                host,
+                slot_bytes,
+                required_bytes,
+            }));
         }
-        self.workers.insert(worker, joined);
-        self.set_slots(worker);
+        self.workers.insert(worker, new_worker);
+        self.apply_slot_override(worker);
     }
 
-    pub(super) fn on_heard(&mut self, worker: WorkerId) {
-        if !self.workers.note_heard(worker, self.now) {
+    pub(super) fn on_contact(&mut self, worker: WorkerId) {
+        if !self.workers.record_contact(worker, self.now) {
             return;
         }
-        self.effects.push(Effect::Report(Report::HealthyAgain { host: self.workers[&worker].host }));
-        self.stop_replacements_of(worker);
-        self.tell_serving_of(worker);
-        for held in self.workers.attempts_of(&self.workers[&worker]).copied().collect::<Vec<_>>() {
-            if held.phase.is_live() {
-                self.withdraw(held.task);
-                self.services.unsuspend(held.task);
+        self.effects.push(ManagerEffect::Report(ManagerReport::HealthyAgain { host: self.workers[&worker].host }));
+        self.stop_duplicate_replicas(worker);
+        self.broadcast_endpoints_hosted_by(worker);
+        for assignment in self.workers.attempts_of(&self.workers[&worker]).copied().collect::<Vec<_>>() {
+            if assignment.phase.is_live() {
+                self.cancel_requeue(assignment.task);
+                self.services.unsuspend(assignment.task);
             }
         }
     }
 
     pub(super) fn on_tick(&mut self) {
-        self.save_skipped_starts();
-        if let Some(suspended) = self.workers.tick(self.now, self.config.tick) {
-            self.hosts.discount(suspended, self.now);
+        self.save_deferred_starts();
+        if let Some(suspension) = self.workers.tick(self.now, self.config.tick_interval) {
+            self.hosts.discount_suspension(suspension, self.now);
         }
-        let is_silent = |worker: &Worker| self.now.since(worker.last_heard) >= self.config.unhealthy_after;
-        for worker in self.workers.which(is_silent) {
-            self.on_silence(worker);
+        let is_unresponsive = |worker: &Worker| self.now.since(worker.last_seen) >= self.config.unhealthy_after;
+        for worker in self.workers.ids_where(is_unresponsive) {
+            self.on_unresponsive(worker);
         }
-        self.give_up_unresponsive();
-        self.review_absences();
+        self.abandon_unresponsive_workers();
+        self.expire_absences();
         self.fencing.report_holds(self.now, &mut self.effects);
     }
 
-    /// Stops waiting for workers and hosts that have been away for too long, and checks whether any host is up.
-    fn review_absences(&mut self) {
-        if self.config.follows {
+    /// Stops waiting for workers and hosts that have exceeded the host wait timeout, and reports if no host is up.
+    fn expire_absences(&mut self) {
+        if self.config.is_follower {
             return;
         }
-        let timeout = self.config.wait_for_hosts;
-        for worker in self.workers.which(|it| !it.is_healthy() && self.now.since(it.last_heard) >= timeout) {
+        let timeout = self.config.host_wait_timeout;
+        for worker in
+            self.workers.ids_where(|worker| !worker.is_healthy() && self.now.since(worker.last_seen) >= timeout)
+        {
             self.workers.set_liveness(worker, Liveness::Absent);
         }
         if self.hosts.expire(timeout, self.now) {
             self.queue.request_review();
         }
-        self.effects.extend(self.hosts.report_absence(&self.workers, timeout, self.now).map(Effect::Report));
+        self.effects.extend(self.hosts.report_absence(&self.workers, timeout, self.now).map(ManagerEffect::Report));
     }
 
-    fn on_silence(&mut self, worker: WorkerId) {
-        let silent = self.now.since(self.workers[&worker].last_heard);
-        if silent >= self.config.silence_limit() {
+    fn on_unresponsive(&mut self, worker: WorkerId) {
+        let since_last_contact = self.now.since(self.workers[&worker].last_seen);
+        if since_last_contact >= self.config.session_timeout() {
             self.on_session_lost(worker, false);
-            self.effects.push(Effect::EndSession { worker });
+            self.effects.push(ManagerEffect::CloseSession { worker });
         } else if self.workers[&worker].is_healthy() {
             let host = self.workers[&worker].host;
-            let given_back = self.give_to_others(worker);
-            self.effects.push(Effect::Report(Report::Unhealthy { host, silent, given_back }));
+            let requeued_count = self.mark_unhealthy(worker);
+            self.effects.push(ManagerEffect::Report(ManagerReport::Unhealthy {
+                host,
+                since_last_contact,
+                requeued_count,
+            }));
         }
     }
 
-    /// Marks a worker as UNHEALTHY, and queues those of its tasks for other workers that may run twice. Returns how many.
-    fn give_to_others(&mut self, worker: WorkerId) -> u32 {
+    /// Marks a worker as UNHEALTHY and requeues its tasks whose attempts may overlap. Returns the number of requeued
+    /// tasks.
+    fn mark_unhealthy(&mut self, worker: WorkerId) -> u32 {
         self.workers.set_liveness(worker, Liveness::Unhealthy);
-        self.stop_silent_replacements(worker);
-        self.tell_serving_of(worker);
-        let mut given = 0;
+        self.stop_unresponsive_replacements(worker);
+        self.broadcast_endpoints_hosted_by(worker);
+        let mut requeued_count = 0;
         for attempt in self.workers[&worker].attempts.clone() {
-            let held = *self.workers.attempt(attempt);
-            given += u32::from(held.phase.is_live() && self.wait_beside_silent(held.task));
+            let assignment = *self.workers.attempt(attempt);
+            requeued_count += u32::from(assignment.phase.is_live() && self.requeue_if_unresponsive(assignment.task));
         }
-        given
+        requeued_count
     }
 
-    /// Handles the end of a worker's session. Comes again for a worker that is lost already, when it is known to be dead at last.
+    /// Handles the loss of a worker's session. May be called a second time for the same worker, once it is confirmed
+    /// dead.
     pub(super) fn on_session_lost(&mut self, worker: WorkerId, is_dead: bool) {
-        if let Some(lost) = self.lose(worker, is_dead) {
-            let host = lost.host;
-            self.hosts.set(host, HostState::Starting);
-            self.hosts.wait_for(host, lost.last_heard);
-            if self.cut_off(&lost).is_none() {
-                self.count_host_fault(host, "the agent was lost");
+        if let Some(lost_worker) = self.remove_lost_worker(worker, is_dead) {
+            let host = lost_worker.host;
+            self.hosts.set(host, HostAvailability::Starting);
+            self.hosts.wait_for(host, lost_worker.last_seen);
+            if self.expired_allocation(&lost_worker).is_none() {
+                self.record_host_fault(host, "the agent was lost");
             }
         } else if is_dead {
-            self.release_held(Holder::Worker(worker));
+            self.release_hold(AwaitedAgent::Lost(worker));
         }
     }
 
-    /// Forgets a worker and gives back the tasks that it held, at once or when they can't run there any more.
-    fn lose(&mut self, worker: WorkerId, is_dead: bool) -> Option<Worker> {
-        let lost = self.workers.remove(worker)?;
-        let host = lost.host;
+    /// Removes a worker and reschedules its tasks. Unless the worker is known to be dead, tasks whose attempts must not
+    /// overlap are held until its lease expires.
+    fn remove_lost_worker(&mut self, worker: WorkerId, is_dead: bool) -> Option<Worker> {
+        let lost_worker = self.workers.remove(worker)?;
+        let host = lost_worker.host;
         self.queue.request_review();
-        let mut given_back = 0;
-        let mut held = SortedSet::new();
-        let cut_off = self.cut_off(&lost);
-        for &attempt in &lost.attempts {
-            let cut = cut_off.as_ref().filter(|(whole, _)| self.ran_for_most_of(*whole, self.workers.attempt(attempt)));
-            let Attempt { task, phase, .. } = *self.workers.attempt(attempt);
+        let mut requeued_count = 0;
+        let mut tasks_to_hold = SortedSet::new();
+        let expired_allocation = self.expired_allocation(&lost_worker);
+        for &attempt in &lost_worker.attempts {
+            let exceeded_allocation = expired_allocation
+                .as_ref()
+                .filter(|(duration, _)| self.ran_for_most_of_allocation(*duration, self.workers.attempt(attempt)));
+            let AssignedAttempt { task, phase, .. } = *self.workers.attempt(attempt);
             if is_dead {
-                self.note_over(attempt);
+                self.record_attempt_dropped(attempt);
             }
-            match (self.on_attempt_lost(attempt, host), cut) {
-                (Some(task), Some((_, asked))) if self.retries.count_cut(task) && self.jobs.is_pending(task) => {
-                    self.fail_task(task, format!("the task takes longer than the allocation allows ({asked})"), None);
+            match (self.on_attempt_lost(attempt, host), exceeded_allocation) {
+                (Some(task), Some((_, limit_label)))
+                    if self.retries.record_allocation_expiry(task) && self.jobs.is_pending(task) =>
+                {
+                    self.fail_task(
+                        task,
+                        format!("the task takes longer than the allocation allows ({limit_label})"),
+                        None,
+                    );
                 }
-                (Some(task), _) if !is_dead && self.must_hold(task) => drop(held.insert(task)),
+                (Some(task), _) if !is_dead && self.must_hold(task) => drop(tasks_to_hold.insert(task)),
                 (Some(task), _) => {
-                    self.wait_again(task);
-                    given_back += 1;
+                    self.reschedule(task);
+                    requeued_count += 1;
                 }
                 (None, _) => {}
             }
-            if phase == Phase::Running {
-                self.save_retries(task);
+            if phase == AttemptPhase::Running {
+                self.save_retry_state(task);
             }
             if !is_dead {
-                self.note_unfenced(task, host, lost.last_heard + self.config.lease);
+                self.record_failed_under_lease(task, host, lost_worker.last_seen + self.config.lease);
             }
         }
-        self.effects.push(Effect::Report(Report::Lost { host, given_back }));
-        let lease_left = (lost.last_heard + self.config.lease).since(self.now);
-        self.hold(Holder::Worker(worker), host, held, lease_left);
-        Some(lost)
+        self.effects.push(ManagerEffect::Report(ManagerReport::WorkerLost { host, requeued_count }));
+        let remaining_lease = (lost_worker.last_seen + self.config.lease).since(self.now);
+        self.hold_tasks(AwaitedAgent::Lost(worker), host, tasks_to_hold, remaining_lease);
+        Some(lost_worker)
     }
 
-    /// Returns true if no worker is left that could run anything, or too few to begin.
-    pub(super) fn lacks_workers(&self) -> bool {
+    /// Returns true if no usable host remains, or if fewer than `min_workers` remain before the first task has started.
+    pub(super) fn has_too_few_workers(&self) -> bool {
         if self.hosts.is_empty() || self.jobs.is_empty() {
             return false;
         }
-        let needed = if self.admission.is_open() { 1 } else { self.config.min_workers.max(1) as usize };
-        // A host on which all setups fail counts as long as it holds attempts, because it still reports their outcomes, and
-        // replicas from before an update keep running there.
+        let required_count = if self.admission.is_open() { 1 } else { self.config.min_workers.max(1) as usize };
+        // A host on which all setups fail still counts while it has attempts. It has yet to report their outcomes, and
+        // replicas from before an update continue to run there.
         let is_busy = |host| self.hosts.worker_on(host).is_some_and(|worker| !self.is_idle(worker));
-        let left = self.usable_hosts().filter(|host| !self.jobs.fails_all_setups(*host) || is_busy(*host));
-        left.take(needed).count() < needed
+        let remaining_hosts = self.usable_hosts().filter(|host| !self.jobs.fails_all_setups(*host) || is_busy(*host));
+        remaining_hosts.take(required_count).count() < required_count
     }
 
-    /// Returns true if only tasks are left that no host is large enough for, though some hosts were large enough for others. Services that are
-    /// ready change nothing about that.
-    pub(super) fn waits_for_nobody(&self) -> bool {
+    /// Returns true if no worker can run any of the remaining tasks, and nothing in progress can change that. Ready
+    /// service replicas do not count as work in progress.
+    pub(super) fn has_only_unplaceable_tasks(&self) -> bool {
         if self.hosts.is_empty() || self.jobs.is_empty() {
             return false;
         }
-        let mut waiting = self.queue.heads().filter(|task| !self.services.contains(task.job)).peekable();
-        let may_change = self.workers.attempts().values().any(|held| self.services.ready(held.task).is_none())
-            || self.fencing.has_holds()
-            || waiting.peek().is_none()
-            || self.hosts.starting().next().is_some()
-            || !self.retries.delayed().is_empty()
-            || self.jobs.counts().is_growing;
-        let is_for_nobody = |task: TaskId| !self.workers.values().any(|worker| self.could_take(task, worker));
-        !may_change && waiting.all(is_for_nobody)
+        let mut queued_tasks = self.queue.heads().filter(|task| !self.services.contains(task.job)).peekable();
+        let may_change =
+            self.workers.attempts().values().any(|assignment| self.services.ready_replica(assignment.task).is_none())
+                || self.fencing.has_holds()
+                || queued_tasks.peek().is_none()
+                || self.hosts.starting().next().is_some()
+                || !self.retries.delayed().is_empty()
+                || self.jobs.counts().is_growing;
+        let is_unplaceable = |task: TaskId| !self.workers.values().any(|worker| self.can_run(task, worker));
+        !may_change && queued_tasks.all(is_unplaceable)
     }
 
-    /// Returns the hosts that are being started, or whose worker is waited for and large enough for some job.
+    /// Returns the hosts that are starting, and those whose worker is not absent and has enough memory per slot for at
+    /// least one job.
     pub(super) fn usable_hosts(&self) -> impl Iterator<Item = HostId> {
-        let is_usable = |it: &Worker| it.liveness != Liveness::Absent && it.slot_bytes() >= self.jobs.min_slot_bytes();
+        let is_usable =
+            |worker: &Worker| worker.liveness != Liveness::Absent && worker.slot_bytes() >= self.jobs.min_slot_bytes();
         self.hosts.iter().filter_map(move |(&host, state)| match state {
-            HostState::Starting => Some(host),
-            HostState::Up(worker) => is_usable(&self.workers[worker]).then_some(host),
-            HostState::Absent | HostState::Down => None,
+            HostAvailability::Starting => Some(host),
+            HostAvailability::Up(worker) => is_usable(&self.workers[worker]).then_some(host),
+            HostAvailability::Absent | HostAvailability::Down => None,
         })
     }
 }

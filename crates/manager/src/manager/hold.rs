@@ -1,4 +1,4 @@
-//! Tasks that may be running on an agent that is not connected. No worker gets them until their rerun policy allows it.
+//! Holds back tasks that may still be running on a disconnected agent, until their rerun policy allows a new attempt.
 
 use std::time::Duration;
 
@@ -8,107 +8,120 @@ use titan_proto::time::Timestamp;
 
 use super::Manager;
 use crate::event::HostId;
-use crate::state::fencing::{BEYOND_LEASE, Hold, Holder};
+use crate::state::fencing::{AwaitedAgent, LEASE_GRACE_PERIOD, TaskHold};
 use crate::state::jobs::TaskState;
 
-/// Tasks that may not run twice and wait for a lease to expire.
+/// A summary of the tasks that are waiting for a lease to expire, because their attempts must not overlap.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeaseWait {
-    /// The hosts on which they may still be running, in ascending order.
+    /// Hosts on which the tasks may still be running, in ascending order.
     pub hosts: Vec<HostId>,
-    /// The number of tasks.
-    pub tasks: u64,
-    /// The time from the manager's latest event until the last of them can be rescheduled.
+    /// Number of waiting tasks.
+    pub task_count: u64,
+    /// Time until all of the tasks can be rescheduled, measured from the manager's latest event.
     pub remaining: Duration,
 }
 
 impl Manager {
-    /// Returns the tasks that wait for the lease of a silent or lost agent, if there are any.
+    /// Summarizes the tasks that are waiting for the lease of an unresponsive or lost agent. Returns `None` if there
+    /// are none.
     pub fn lease_wait(&self) -> Option<LeaseWait> {
         let mut hosts = SortedSet::new();
         let mut tasks = SortedSet::new();
-        let mut until = self.now;
-        for hold in self.fencing.reported_leases() {
+        let mut deadline = self.now;
+        for hold in self.fencing.reported_lease_holds() {
             hosts.insert(hold.host);
             tasks.extend(&hold.tasks);
-            until = until.max(hold.until);
+            deadline = deadline.max(hold.expires_at);
         }
         for worker in self.workers.values().filter(|worker| !worker.is_healthy()) {
-            let live = self.workers.attempts_of(worker).filter(|held| held.phase.is_live());
-            for held in live.filter(|held| !self.jobs.may_run_twice(held.task)) {
+            let live_attempts = self.workers.attempts_of(worker).filter(|assignment| assignment.phase.is_live());
+            for assignment in live_attempts.filter(|assignment| !self.jobs.allows_overlap(assignment.task)) {
                 hosts.insert(worker.host);
-                tasks.insert(held.task);
-                until = until.max(self.workers.session_end(worker, &self.config, self.now) + BEYOND_LEASE);
+                tasks.insert(assignment.task);
+                deadline =
+                    deadline.max(self.workers.session_deadline(worker, &self.config, self.now) + LEASE_GRACE_PERIOD);
             }
         }
         let hosts = hosts.into_iter().collect();
-        let tasks = tasks.len() as u64;
-        (tasks > 0).then(|| LeaseWait { hosts, tasks, remaining: until.since(self.now) })
+        let task_count = tasks.len() as u64;
+        (task_count > 0).then(|| LeaseWait { hosts, task_count, remaining: deadline.since(self.now) })
     }
 
-    /// Returns true if a task has to be held, because an attempt that was lost may still run. A service that isn't needed any more doesn't
-    /// come again.
+    /// Returns true if a task must be held because its lost attempt may still be running. Replicas of a retired service
+    /// need no hold, because they never restart.
     pub(super) fn must_hold(&self, task: TaskId) -> bool {
         let state = self.jobs.state(task);
-        let runs_nowhere = !state.is_over() && state.live().all(|attempt| self.workers.attempt(attempt).has_ended);
-        runs_nowhere && !self.jobs.may_run_twice(task) && !self.is_stopping() && !self.services.is_retired(task.job)
+        let has_no_running_attempt =
+            !state.is_done_running() && state.live_attempts().all(|attempt| self.workers.attempt(attempt).has_exited);
+        has_no_running_attempt
+            && !self.jobs.allows_overlap(task)
+            && !self.is_stopping()
+            && !self.services.is_retired(task.job)
     }
 
-    pub(super) fn hold(&mut self, holder: Holder, host: HostId, tasks: SortedSet<TaskId>, lease_left: Duration) {
-        self.effects.extend(self.fencing.hold(holder, host, tasks, lease_left, &self.config, self.now));
+    pub(super) fn hold_tasks(
+        &mut self,
+        agent: AwaitedAgent,
+        host: HostId,
+        tasks: SortedSet<TaskId>,
+        remaining_lease: Duration,
+    ) {
+        self.effects.extend(self.fencing.hold(agent, host, tasks, remaining_lease, &self.config, self.now));
     }
 
-    pub(super) fn note_unfenced(&mut self, task: TaskId, host: HostId, lease_end: Timestamp) {
-        if self.jobs.state(task) == TaskState::Failed && !self.jobs.may_run_twice(task) {
-            self.fencing.note_unfenced(task, host, lease_end);
+    pub(super) fn record_failed_under_lease(&mut self, task: TaskId, host: HostId, lease_end: Timestamp) {
+        if self.jobs.state(task) == TaskState::Failed && !self.jobs.allows_overlap(task) {
+            self.fencing.record_failed_under_lease(task, host, lease_end);
         }
     }
 
-    pub(super) fn release_holds(&mut self, is_over: impl Fn(&Hold) -> bool) {
-        self.fencing.holders(is_over).into_iter().for_each(|holder| self.release_held(holder));
+    pub(super) fn release_holds_where(&mut self, predicate: impl Fn(&TaskHold) -> bool) {
+        self.fencing.awaited_agents(predicate).into_iter().for_each(|agent| self.release_hold(agent));
     }
 
-    /// Gives back the tasks of a lost agent, because its attempts can't run any more.
-    pub(super) fn release_held(&mut self, holder: Holder) {
-        let Some(mut tasks) = self.fencing.release(holder) else { return };
+    /// Releases the tasks that were held for an agent, whose attempts can no longer be running.
+    pub(super) fn release_hold(&mut self, agent: AwaitedAgent) {
+        let Some(mut tasks) = self.fencing.release(agent) else { return };
         tasks.retain(|task| self.jobs.is_pending(*task));
         for task in tasks {
-            match self.jobs.may_begin(task) {
-                _ if self.services.is_retired(task.job) && !self.is_held(task) => self.end_lost_replica(task),
-                _ if self.is_stopping() => self.cancel_waiting([task], None),
-                // The task waits on if it may run on another lost agent too.
-                true if !self.is_held(task) => self.queue_again(task),
+            match self.jobs.are_dependencies_satisfied(task) {
+                _ if self.services.is_retired(task.job) && !self.is_held(task) => self.finish_lost_replica(task),
+                _ if self.is_stopping() => self.cancel_pending_tasks([task], None),
+                // The task stays held if it may also be running on another lost agent.
+                true if !self.is_held(task) => self.enqueue_or_delay(task),
                 true => {}
-                // A task that an earlier manager had started may wait for a task that is tried again, or may never be able to start.
-                false => self.look_at_task(task),
+                // A previous manager started the task, but one of its dependencies is now being retried or has become
+                // unsatisfiable.
+                false => self.reevaluate_task(task),
             }
         }
         self.queue.request_review();
     }
 
-    /// Gives back the tasks that were held for a host, because everything that ran there before has ended.
-    pub(super) fn release_host(&mut self, host: HostId) {
-        self.release_holds(|hold| hold.host == host);
-        self.stop_awaiting(host);
+    /// Records that all earlier attempts on a host have exited, and releases the tasks that were held for it.
+    pub(super) fn mark_host_clean(&mut self, host: HostId) {
+        self.release_holds_where(|hold| hold.host == host);
+        self.stop_awaiting_host(host);
         self.recovery.forget_host(host);
-        self.fencing.forget_unfenced(host);
+        self.fencing.clear_failed_under_lease(host);
     }
 
-    /// Takes a task out of all holds, because it needn't wait for the end of an agent.
-    pub(super) fn release_from_holds(&mut self, task: TaskId) {
+    /// Removes every reason for which a task is held.
+    pub(super) fn clear_task_holds(&mut self, task: TaskId) {
         self.fencing.release_task(task);
         self.services.unsuspend(task);
     }
 
-    /// Returns true if a task waits for the end of an agent, for the end of an attempt that is being stopped, or for a fix to its service.
+    /// Returns true if a task is fenced, or is a suspended replica that is waiting for a new version of its service.
     pub(super) fn is_held(&self, task: TaskId) -> bool {
         self.fencing.contains(task) || self.services.is_suspended(task)
     }
 
-    /// Gives back a task that waited for the end of this attempt.
-    pub(super) fn release_leftover(&mut self, task: TaskId, attempt: AttemptId) {
-        if self.fencing.remove_leftover(task, attempt) {
-            self.wait_again(task);
+    /// Reschedules a task if it was waiting for this attempt to stop.
+    pub(super) fn unfence_after_exit(&mut self, task: TaskId, attempt: AttemptId) {
+        if self.fencing.remove_stopping_attempt(task, attempt) {
+            self.reschedule(task);
         }
     }
 }

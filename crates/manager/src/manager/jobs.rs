@@ -1,157 +1,169 @@
-//! Jobs that are submitted, grow and are closed, and tasks that are queued or cancelled when their dependencies end.
+//! Submits, grows and closes jobs, and queues or cancels tasks when their dependencies finish.
 
 use std::ops::Range;
 
 use titan_proto::id::{JobId, TaskId};
 
 use super::Manager;
-use crate::effect::{Effect, Record};
+use crate::effect::{ManagerEffect, ManagerRecord};
 use crate::event::JobSpec;
-use crate::state::jobs::{Dependent, Gate, Job, Turn, Wait};
+use crate::state::jobs::{DependencyGate, DependencyStatus, DependentJob, FinishEvent, ManagedJob};
 
 impl Manager {
     pub(super) fn on_submit(&mut self, spec: JobSpec) {
-        let tasks = spec.tasks;
-        let closed = spec.closed;
+        let task_count = spec.task_count;
+        let is_closed = spec.is_closed;
         self.queue.add_job(&spec);
-        let job = self.jobs.add(spec, self.recovery.schedule(), &self.services);
-        let Job { spec, unusable, .. } = &self.jobs[job];
+        let job = self.jobs.add(spec, self.recovery.schedule_mut(), &self.services);
+        let ManagedJob { spec, excluded_hosts, .. } = &self.jobs[job];
         self.services.add_job(job, spec, &mut self.recovery, self.config.epoch, self.now);
-        let has_service = spec.service.is_some() || spec.after.iter().any(|after| self.services.contains(after.job));
-        // Its tasks may have to wait while others with the same request needn't: for a service, for an allocation that lasts long
-        // enough, or for a host on which its setup works.
-        if has_service || self.hosts.has_on_demand() || !unusable.is_empty() {
-            self.queue.set_apart(job);
+        let involves_service =
+            spec.service.is_some() || spec.dependencies.iter().any(|dependency| self.services.contains(dependency.job));
+        // The job needs its own class if its tasks can be blocked while other tasks with the same request are not. They
+        // may be waiting for a service, for an allocation with enough time left, or for a host on which the job's setup
+        // succeeds.
+        if involves_service || self.hosts.has_on_demand() || !excluded_hosts.is_empty() {
+            self.queue.assign_unique_class(job);
         }
-        self.on_grow(job, tasks);
-        if closed {
+        self.on_grow(job, task_count);
+        if is_closed {
             self.on_close(job);
         }
     }
 
     pub(super) fn on_close(&mut self, job: JobId) {
-        self.append_added();
+        self.append_pending_values();
         self.jobs.close(job);
-        self.effects.push(Effect::Record(Record::Closed { job }));
-        if self.jobs[job].is_over() {
-            self.services.remove_user(job, &self.jobs[job].spec.after);
+        self.effects.push(ManagerEffect::Record(ManagerRecord::JobClosed { job }));
+        if self.jobs[job].is_finished() {
+            self.services.remove_user(job, &self.jobs[job].spec.dependencies);
         }
-        let groups = self.jobs[job].spec.tasks.div_ceil(self.jobs[job].spec.group);
+        let group_count = self.jobs[job].spec.task_count.div_ceil(self.jobs[job].spec.group_size);
         for dependent in self.jobs[job].dependents.clone() {
-            if dependent.each {
-                let waits = &self.jobs[dependent.job];
-                let beyond = waits.group(groups).start..waits.spec.tasks;
-                beyond.for_each(|index| self.look_at_task(TaskId { job: dependent.job, index }));
+            if dependent.is_per_task {
+                let dependent_job = &self.jobs[dependent.job];
+                let unmatched_indexes = dependent_job.group_range(group_count).start..dependent_job.spec.task_count;
+                unmatched_indexes.for_each(|index| self.reevaluate_task(TaskId { job: dependent.job, index }));
             } else {
-                self.look_at_gate(dependent, job);
+                self.reevaluate_gate(dependent, job);
             }
         }
     }
 
-    pub(super) fn on_grow(&mut self, job: JobId, tasks: u32) {
-        assert!(!self.jobs[job].spec.closed, "a closed job grows");
-        self.grow(job, tasks);
+    pub(super) fn on_grow(&mut self, job: JobId, count: u32) {
+        assert!(!self.jobs[job].spec.is_closed, "cannot grow a closed job");
+        self.grow_job(job, count);
     }
 
-    pub(super) fn grow(&mut self, job: JobId, tasks: u32) {
-        let tasks = self.jobs.grow(job, tasks);
-        self.effects.push(Effect::Record(Record::Grown { job, tasks: tasks.end }));
-        let have_past = self.restore_tasks(job, tasks.clone());
+    pub(super) fn grow_job(&mut self, job: JobId, count: u32) {
+        let indexes = self.jobs.grow(job, count);
+        self.effects.push(ManagerEffect::Record(ManagerRecord::JobGrown { job, task_count: indexes.end }));
+        let may_have_history = self.restore_tasks(job, indexes.clone());
         if self.is_stopping() {
-            self.cancel_waiting(tasks.map(|index| TaskId { job, index }), None);
-            self.jobs.clear_ended();
+            self.cancel_pending_tasks(indexes.map(|index| TaskId { job, index }), None);
+            self.jobs.clear_finish_events();
         } else {
-            self.admit(job, tasks, have_past);
+            self.admit_tasks(job, indexes, may_have_history);
         }
     }
 
-    /// Queues or cancels tasks of a job, as its gate says. `have_past`: some may be over.
-    fn admit(&mut self, job: JobId, tasks: Range<u32>, have_past: bool) {
+    /// Queues or cancels a range of a job's tasks, depending on the job's dependency gate.
+    ///
+    /// If `may_have_history` is set, some of the tasks may already be finished or held, so each one is evaluated
+    /// individually.
+    fn admit_tasks(&mut self, job: JobId, indexes: Range<u32>, may_have_history: bool) {
         match self.jobs[job].gate {
-            Gate::Waiting => {}
-            Gate::Open if have_past || self.jobs[job].each().next().is_some() => {
-                tasks.for_each(|index| self.look_at_task(TaskId { job, index }));
+            DependencyGate::Waiting => {}
+            DependencyGate::Open if may_have_history || self.jobs[job].per_task_dependencies().next().is_some() => {
+                indexes.for_each(|index| self.reevaluate_task(TaskId { job, index }));
             }
-            Gate::Open => {
-                self.queue.grow(job, tasks);
+            DependencyGate::Open => {
+                self.queue.grow(job, indexes);
                 self.queue.request_review();
             }
-            Gate::Shut(by) => self.end_shut_out(tasks.map(|index| TaskId { job, index }), by),
+            DependencyGate::Failed(cause) => {
+                self.finish_blocked_tasks(indexes.map(|index| TaskId { job, index }), cause);
+            }
         }
     }
 
-    /// Ends those of these tasks that are PENDING, because this task has ended badly. Tasks that need a service FAIL with it.
-    pub(super) fn end_shut_out(&mut self, tasks: impl IntoIterator<Item = TaskId>, by: TaskId) {
-        let Some(failure) = self.service_failure(by.job) else {
-            let reason = self.jobs.bad_end(by);
-            return self.cancel_waiting(tasks, Some(&reason));
+    /// Cancels the PENDING tasks among `tasks`, because the upstream task `cause` did not complete. If `cause` is a
+    /// service replica, the tasks fail instead.
+    pub(super) fn finish_blocked_tasks(&mut self, tasks: impl IntoIterator<Item = TaskId>, cause: TaskId) {
+        let Some(reason) = self.service_failure_reason(cause.job) else {
+            let reason = self.jobs.describe_failure(cause);
+            return self.cancel_pending_tasks(tasks, Some(&reason));
         };
         for task in tasks {
             if self.jobs.is_pending(task) && !self.is_awaited(task) {
-                self.fail_task(task, failure.clone(), None);
+                self.fail_task(task, reason.clone(), None);
             }
         }
     }
 
-    /// Looks at the gate of a job after a job that it waits for has changed.
-    pub(super) fn look_at_gate(&mut self, Dependent { job, any_end, .. }: Dependent, by: JobId) {
+    /// Reevaluates a job's dependency gate after an upstream job has changed.
+    pub(super) fn reevaluate_gate(&mut self, DependentJob { job, allows_failure, .. }: DependentJob, upstream: JobId) {
         let gate = self.jobs[job].gate;
-        if self.is_stopping() || (gate != Gate::Waiting && !(gate == Gate::Open && self.services.contains(by))) {
+        if self.is_stopping()
+            || (gate != DependencyGate::Waiting && !(gate == DependencyGate::Open && self.services.contains(upstream)))
+        {
             return;
         }
-        match self.jobs.spoiled(by) {
-            spoiled if gate == Gate::Open => return spoiled.into_iter().for_each(|by| self.shut_begun(job, by)),
-            Some(by) if !any_end => self.jobs.shut_gate(job, by),
-            _ => self.jobs.pass_gate(job, &self.services),
+        match self.jobs.failure_cause(upstream) {
+            failure_cause if gate == DependencyGate::Open => {
+                return failure_cause.into_iter().for_each(|cause| self.fail_open_gate(job, cause));
+            }
+            Some(cause) if !allows_failure => self.jobs.fail_gate(job, cause),
+            _ => self.jobs.try_open_gate(job, &self.services),
         }
-        let have_past = self.recovery.is_resumed() || self.jobs[job].ended > 0 || self.is_reopening();
-        self.admit(job, 0..self.jobs[job].spec.tasks, have_past);
+        let may_have_history = self.recovery.is_resumed() || self.jobs[job].finished_count > 0 || self.is_reopening();
+        self.admit_tasks(job, 0..self.jobs[job].spec.task_count, may_have_history);
     }
 
-    /// Looks at a task after one that it waits for has changed.
-    pub(super) fn look_at_task(&mut self, task: TaskId) {
-        if let Gate::Shut(by) = self.jobs[task.job].gate
+    /// Queues a waiting task if its dependencies are satisfied, or finishes it if they never can be.
+    pub(super) fn reevaluate_task(&mut self, task: TaskId) {
+        if let DependencyGate::Failed(cause) = self.jobs[task.job].gate
             && !self.is_stopping()
             && !self.is_held(task)
         {
-            return self.end_shut_out([task], by);
+            return self.finish_blocked_tasks([task], cause);
         }
-        let is_open = self.jobs[task.job].gate == Gate::Open && !self.is_stopping();
+        let is_open = self.jobs[task.job].gate == DependencyGate::Open && !self.is_stopping();
         if !is_open || !self.jobs.is_pending(task) || self.queue.contains(task) || self.is_held(task) {
             return;
         }
-        match self.jobs.find_wait(task) {
-            Wait::Longer => {}
-            Wait::Never(reason) => self.cancel_task(task, Some(reason)),
-            Wait::Over => {
-                self.queue_again(task);
+        match self.jobs.per_task_status(task) {
+            DependencyStatus::Pending => {}
+            DependencyStatus::Unsatisfiable(reason) => self.cancel_task(task, Some(reason)),
+            DependencyStatus::Satisfied => {
+                self.enqueue_or_delay(task);
                 self.queue.request_review();
             }
         }
     }
 
-    /// Looks at everything that waited for what has just ended. Tasks that are cancelled by this have ended too, and are followed up here.
-    pub(super) fn follow_dependencies(&mut self) {
-        while let Some(turn) = self.jobs.pop_ended() {
-            let (by, ended) = match turn {
-                Turn::Job(job) => (job, None),
-                Turn::Task(task) => (task.job, Some(task.index / self.jobs[task.job].spec.group)),
+    /// Reevaluates the dependents of all tasks and jobs that have just finished. Cancellations propagate transitively.
+    pub(super) fn process_finish_events(&mut self) {
+        while let Some(event) = self.jobs.pop_finish_event() {
+            let (upstream, finished_group) = match event {
+                FinishEvent::Job(job) => (job, None),
+                FinishEvent::Task(task) => (task.job, Some(task.index / self.jobs[task.job].spec.group_size)),
             };
-            for place in 0..self.jobs[by].dependents.len() {
-                let dependent = self.jobs[by].dependents[place];
-                match ended {
-                    Some(group) if dependent.each => self.look_at_group(dependent.job, group),
-                    None if !dependent.each => self.look_at_gate(dependent, by),
+            for i in 0..self.jobs[upstream].dependents.len() {
+                let dependent = self.jobs[upstream].dependents[i];
+                match finished_group {
+                    Some(group) if dependent.is_per_task => self.reevaluate_group(dependent.job, group),
+                    None if !dependent.is_per_task => self.reevaluate_gate(dependent, upstream),
                     _ => {}
                 }
             }
         }
     }
 
-    fn look_at_group(&mut self, job: JobId, group: u32) {
-        let there = self.jobs[job].spec.tasks;
-        for index in self.jobs[job].group(group).filter(|index| *index < there) {
-            self.look_at_task(TaskId { job, index });
+    fn reevaluate_group(&mut self, job: JobId, group: u32) {
+        let task_count = self.jobs[job].spec.task_count;
+        for index in self.jobs[job].group_range(group).filter(|index| *index < task_count) {
+            self.reevaluate_task(TaskId { job, index });
         }
     }
 }

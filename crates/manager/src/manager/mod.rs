@@ -1,156 +1,162 @@
-//! [`Manager::handle`] passes each event on. The modules below coordinate the parts in [`crate::state`], one subject each.
+//! The manager and its event handlers.
+//!
+//! [`Manager::handle`] dispatches each event. Each submodule implements one aspect of scheduling on top of the
+//! components in [`crate::state`].
 
 mod adoption;
-mod check;
+mod allocations;
 mod commit;
 mod control;
 mod drain;
 mod failure;
-mod follow;
+mod follower;
 mod health;
 mod hold;
+mod invariants;
 mod jobs;
-mod loans;
 mod outcome;
 mod placement;
 mod quarantine;
 mod recovery;
 mod reopen;
 mod replacement;
-mod requests;
 mod services;
-mod stop;
+mod shutdown;
 mod stragglers;
+mod unschedulable;
 mod updates;
 mod view;
 
 use titan_proto::time::Timestamp;
 
-use crate::config::Config;
-use crate::control::Controls;
-use crate::effect::Effect;
-use crate::event::Event;
-use crate::state::admission::Admission;
+use crate::config::ManagerConfig;
+use crate::control::ControlState;
+use crate::effect::ManagerEffect;
+use crate::event::ManagerEvent;
+use crate::state::admission::AdmissionControl;
 use crate::state::fencing::Fencing;
-use crate::state::hosts::Hosts;
-use crate::state::jobs::Jobs;
-use crate::state::quarantines::Quarantines;
-use crate::state::queue::Queue;
-use crate::state::recovery::Recovery;
-use crate::state::retries::Retries;
-use crate::state::services::Services;
-use crate::state::shutdown::Shutdown;
-use crate::state::workers::Workers;
+use crate::state::hosts::HostTable;
+use crate::state::jobs::JobTable;
+use crate::state::quarantines::QuarantineTracker;
+use crate::state::queue::TaskQueue;
+use crate::state::recovery::RecoveryTracker;
+use crate::state::retries::RetryTracker;
+use crate::state::services::ServiceTable;
+use crate::state::shutdown::ShutdownState;
+use crate::state::workers::WorkerTable;
 pub use hold::LeaseWait;
 pub use view::{ReplicaView, WorkerView};
 
-/// Decides which worker runs which task. Events come in by [`Manager::handle`], and anybody may read the state.
+/// The state machine that decides which worker runs which task. Its state changes only through [`Manager::handle`].
 #[derive(Debug, Default)]
 pub struct Manager {
-    config: Config,
+    config: ManagerConfig,
     /// Time of the event that is being handled.
     now: Timestamp,
-    /// Effects of that event, in order.
-    effects: Vec<Effect>,
-    jobs: Jobs,
-    queue: Queue,
-    admission: Admission,
-    retries: Retries,
+    /// Effects that the current event has produced so far, in order.
+    effects: Vec<ManagerEffect>,
+    jobs: JobTable,
+    queue: TaskQueue,
+    admission: AdmissionControl,
+    retries: RetryTracker,
     fencing: Fencing,
-    workers: Workers,
-    hosts: Hosts,
-    quarantines: Quarantines,
-    services: Services,
-    controls: Controls,
-    recovery: Recovery,
-    shutdown: Shutdown,
+    workers: WorkerTable,
+    hosts: HostTable,
+    quarantines: QuarantineTracker,
+    services: ServiceTable,
+    controls: ControlState,
+    recovery: RecoveryTracker,
+    shutdown: ShutdownState,
 }
 
 impl Manager {
-    /// Makes a manager to which nothing has happened yet.
-    pub fn new(config: Config) -> Self {
-        Self { workers: Workers::new(config.policy), config, ..Self::default() }
+    /// Creates a manager for a new batch.
+    pub fn new(config: ManagerConfig) -> Self {
+        Self { workers: WorkerTable::new(config.policy), config, ..Self::default() }
     }
 
-    /// Handles an event and appends what is to be done about it, in order. After [`Effect::Finished`] nothing changes any more.
-    pub fn handle(&mut self, now: Timestamp, event: Event, effects: &mut Vec<Effect>) {
+    /// Handles an event and appends the resulting effects to `effects`, in order.
+    ///
+    /// All events after [`ManagerEffect::Finished`] are ignored.
+    pub fn handle(&mut self, now: Timestamp, event: ManagerEvent, effects: &mut Vec<ManagerEffect>) {
         if self.has_finished() {
             return;
         }
         self.now = now;
         self.effects = std::mem::take(effects);
-        let is_tick = event == Event::Tick;
-        self.release_holds(|hold| hold.until <= now);
+        let is_tick = event == ManagerEvent::Tick;
+        self.release_holds_where(|hold| hold.expires_at <= now);
         while let Some(task) = self.retries.pop_due(now) {
-            self.wait_again(task);
+            self.reschedule(task);
             self.queue.request_review();
         }
-        self.on_event(event);
-        self.review_adoption();
-        self.follow();
-        self.halt_if_due();
-        self.retire_unneeded();
+        self.dispatch(event);
+        self.finish_adoption_if_done();
+        self.propagate_changes();
+        self.halt_if_triggered();
+        self.shut_down_unneeded_services();
         self.advance_updates();
         self.advance_drain();
-        self.review_quarantines();
-        self.place();
+        self.lift_quarantines();
+        self.place_tasks();
         if is_tick {
-            // Stragglers get help only after everything that waits has had its turn.
-            self.help_stragglers();
+            // Speculate after placement, so that queued tasks get the free slots first.
+            self.speculate_on_stragglers();
         }
-        self.take_back_for_idle();
-        self.finish();
+        self.rebalance_queues();
+        self.finish_if_done();
         *effects = std::mem::take(&mut self.effects);
     }
 
-    fn on_event(&mut self, event: Event) {
+    fn dispatch(&mut self, event: ManagerEvent) {
         match event {
-            Event::Submit(specs) => {
+            ManagerEvent::Submit(specs) => {
                 self.restore_batch();
                 specs.into_iter().for_each(|spec| self.on_submit(spec));
             }
-            Event::Grow { job, tasks } => self.on_grow(job, tasks),
-            Event::Close { job } => self.on_close(job),
-            Event::HostStarting { host } => self.on_host_starting(host),
-            Event::HostLater { host } => self.hosts.add_on_demand(host),
-            Event::LetGo { worker } => self.let_go(worker),
-            Event::StartFailed { host } => self.hosts.note_failed_start(host),
-            Event::HostDown { host } => self.on_host_down(host),
-            Event::HostEmptied { host } => self.release_host(host),
-            Event::WorkerJoined { host, worker, capacity, is_alone, held } => {
+            ManagerEvent::Grow { job, new_tasks } => self.on_grow(job, new_tasks),
+            ManagerEvent::Close { job } => self.on_close(job),
+            ManagerEvent::HostStarting { host } => self.on_host_starting(host),
+            ManagerEvent::HostOnDemand { host } => self.hosts.add_on_demand(host),
+            ManagerEvent::ReleaseWorker { worker } => self.on_release_worker(worker),
+            ManagerEvent::StartFailed { host } => self.hosts.record_failed_launch(host),
+            ManagerEvent::HostDown { host } => self.on_host_down(host),
+            ManagerEvent::HostCleanedUp { host } => self.mark_host_clean(host),
+            ManagerEvent::WorkerJoined { host, worker, capacity, is_host_clean, held_attempts } => {
                 self.on_worker_joined(host, worker, capacity);
-                self.adopt_all(worker, held, is_alone);
+                self.adopt_attempts(worker, held_attempts, is_host_clean);
             }
-            Event::Message { worker, message } => {
-                self.on_heard(worker);
+            ManagerEvent::Message { worker, message } => {
+                self.on_contact(worker);
                 self.on_message(worker, message);
             }
-            Event::Heard { worker } => self.on_heard(worker),
-            Event::SessionLost { worker, is_dead } => self.on_session_lost(worker, is_dead),
-            Event::Committed { task, problem } => self.on_committed(task, problem),
-            Event::Undelivered { task } => self.on_undelivered(task),
-            Event::Unstored { attempt } => self.on_unstored(attempt),
-            Event::Backpressure(backpressure) => self.on_backpressure(backpressure),
-            Event::Noted(record) => self.on_noted(record),
-            Event::Followed(end) => self.shutdown.follow(end),
-            Event::CancelTask { task } => self.on_cancel_task(task, None),
-            Event::Cancel => self.on_cancel(),
-            Event::Halt => self.on_halt(),
-            Event::StopTimedOut => self.on_stop_timed_out(),
-            Event::Abandon => self.on_abandon(),
-            Event::Change { job, spec } => self.on_change(job, *spec),
-            Event::Tick => self.on_tick(),
-            Event::Drain { hosts } => self.on_drain(hosts),
-            Event::Control { request, control } => self.on_control(request, control),
-            Event::Reopened { task } => self.on_reopened(task),
+            ManagerEvent::Heartbeat { worker } => self.on_contact(worker),
+            ManagerEvent::SessionLost { worker, is_dead } => self.on_session_lost(worker, is_dead),
+            ManagerEvent::Committed { task, error } => self.on_committed(task, error),
+            ManagerEvent::CommitAborted { task } => self.on_commit_aborted(task),
+            ManagerEvent::StoreFailed { attempt } => self.on_store_failed(attempt),
+            ManagerEvent::Backpressure(backpressure) => self.on_backpressure(backpressure),
+            ManagerEvent::Replicated(record) => self.on_replicated(record),
+            ManagerEvent::LeaderFinished(reason) => self.shutdown.record_leader_finish(reason),
+            ManagerEvent::CancelTask { task } => self.on_cancel_task(task, None),
+            ManagerEvent::Cancel => self.on_cancel(),
+            ManagerEvent::Halt => self.on_halt(),
+            ManagerEvent::StopTimedOut => self.on_stop_timed_out(),
+            ManagerEvent::Abandon => self.on_abandon(),
+            ManagerEvent::UpdateService { job, spec } => self.on_update_service(job, *spec),
+            ManagerEvent::Tick => self.on_tick(),
+            ManagerEvent::Drain { hosts } => self.on_drain(hosts),
+            ManagerEvent::Control { request, control } => self.on_control(request, control),
+            ManagerEvent::Reopened { task } => self.on_reopened(task),
         }
     }
 
-    /// Follows up what an event means for tasks that wait for others, or for a host that can take them. Repeats this until nothing changes.
-    fn follow(&mut self) {
-        self.follow_dependencies();
-        while self.fail_unmeetable() || self.fail_emptied() || self.fail_suspended() {
-            self.follow_dependencies();
+    /// Updates the dependents of finished tasks, and fails the tasks that can no longer run. Each step can trigger the
+    /// other, so both repeat until nothing changes.
+    fn propagate_changes(&mut self) {
+        self.process_finish_events();
+        while self.fail_unschedulable() || self.fail_replicas_with_lost_data() || self.fail_suspended() {
+            self.process_finish_events();
         }
         self.jobs.skip_finished();
     }

@@ -1,26 +1,26 @@
-//! Handles what workers say of attempts, and decides what the end of an attempt means for its task.
+//! Handles messages from workers, and applies the outcome of each attempt to its task.
 
 use std::time::Duration;
 
-use titan_proto::command::ProcessEnd;
+use titan_proto::command::ProcessExit;
 use titan_proto::id::{AttemptId, TaskId};
-use titan_proto::message::{Fault, Outcome, ResultSummary, ToAgent, ToManager};
+use titan_proto::message::{AttemptOutcome, FailureCause, ResultSummary, ToAgent, ToManager};
 
 use super::Manager;
-use crate::effect::{Effect, Kept, Record, Report, TaskEnd};
+use crate::effect::{AcceptedResult, ManagerEffect, ManagerRecord, ManagerReport, TaskOutcome};
 use crate::event::WorkerId;
-use crate::saved::{Saved, Tried};
+use crate::saved_state::{AttemptInfo, SavedState};
 use crate::state::jobs::TaskState;
-use crate::worker::{Attempt, Load, Phase};
+use crate::worker::{AssignedAttempt, AttemptPhase, WorkerLoad};
 
 impl Manager {
     pub(super) fn on_message(&mut self, worker: WorkerId, message: ToManager) {
         if self.workers.get(worker).is_none() {
-            // The last messages of a lost worker count for nothing.
+            // Ignore late messages from a lost worker, but discard any result that it has sent.
             if let ToManager::Finished { attempt, .. } = message
                 && !self.workers.attempts().contains_key(&attempt)
             {
-                self.effects.push(Effect::Discard { attempt });
+                self.effects.push(ManagerEffect::DiscardResult { attempt });
             }
             return;
         }
@@ -29,247 +29,285 @@ impl Manager {
             ToManager::Finished { attempt, outcome, process } => self.on_finished(worker, attempt, outcome, process),
             ToManager::Recalled { attempt } => self.on_recalled(worker, attempt),
             ToManager::AlreadyStarted { attempt } => {
-                if self.workers.note_started(worker, attempt, self.now).is_some_and(|it| it.phase == Phase::Recalling) {
-                    self.workers.set_phase(attempt, Phase::Running);
+                if self
+                    .workers
+                    .record_started(worker, attempt, self.now)
+                    .is_some_and(|assignment| assignment.phase == AttemptPhase::Recalling)
+                {
+                    self.workers.set_phase(attempt, AttemptPhase::Running);
                 }
             }
-            // The driver itself handles files, and what people are told.
-            ToManager::Want { .. }
-            | ToManager::Holds { .. }
-            | ToManager::Left { .. }
-            | ToManager::Wrote { .. }
-            | ToManager::Kept(_)
+            // The driver handles file transfers and user-facing messages.
+            ToManager::RequestBlobChunk { .. }
+            | ToManager::HeldAttempts { .. }
+            | ToManager::LeftoverProcesses { .. }
+            | ToManager::ReplicaOutput { .. }
+            | ToManager::FilesRetained(_)
             | ToManager::Checkpoint { .. }
             | ToManager::Warning { .. } => {}
             ToManager::Gpus(status) => {
                 self.workers.set_gpus(worker, &status);
                 self.queue.request_review();
             }
-            ToManager::Ready { attempt, endpoint } => self.on_ready(worker, attempt, endpoint),
-            ToManager::Room { tasks, reason } => self.on_room(worker, tasks, reason),
+            ToManager::ReplicaReady { attempt, endpoint } => self.on_replica_ready(worker, attempt, endpoint),
+            ToManager::CapacityChanged { max_tasks, reason } => self.on_capacity_changed(worker, max_tasks, reason),
             ToManager::Load { load_hundredths, free_memory_bytes } => {
-                self.workers.set_load(worker, Load { load_hundredths, free_memory_bytes });
+                self.workers.set_load(worker, WorkerLoad { load_hundredths, free_memory_bytes });
             }
         }
     }
 
     fn on_started(&mut self, worker: WorkerId, attempt: AttemptId) {
-        let held = self.workers.note_started(worker, attempt, self.now);
-        let Some(Attempt { task, .. }) = held.filter(|held| held.phase.is_live()) else { return };
-        self.workers.set_phase(attempt, Phase::Running);
-        self.effects.push(Effect::Report(Report::Started { task, attempt, host: self.workers[&worker].host }));
-        // This record would slow down short tasks.
-        if !self.jobs[task.job].pace.is_short() {
-            self.save(Saved::Running { attempt, elapsed: Duration::ZERO });
+        let assignment = self.workers.record_started(worker, attempt, self.now);
+        let Some(AssignedAttempt { task, .. }) = assignment.filter(|assignment| assignment.phase.is_live()) else {
+            return;
+        };
+        self.workers.set_phase(attempt, AttemptPhase::Running);
+        self.effects.push(ManagerEffect::Report(ManagerReport::Started {
+            task,
+            attempt,
+            host: self.workers[&worker].host,
+        }));
+        // Journaling every start would slow down short tasks. `save_deferred_starts` covers those that run longer.
+        if !self.jobs[task.job].durations.are_short() {
+            self.save_state(SavedState::Running { attempt, elapsed: Duration::ZERO });
         }
     }
 
-    /// Changes the number of tasks for which a worker has room. Attempts that it holds beyond that wait there, and may be asked back.
-    fn on_room(&mut self, worker: WorkerId, tasks: u32, reason: String) {
+    /// Sets the number of tasks that a worker can currently run. Excess attempts stay queued on the worker and may be
+    /// recalled.
+    fn on_capacity_changed(&mut self, worker: WorkerId, max_tasks: u32, reason: String) {
         let slots = self.workers[&worker].capacity.slots;
-        let room = tasks.clamp(1, slots);
-        self.workers.set_room(worker, room);
-        if room < slots {
+        let usable_slots = max_tasks.clamp(1, slots);
+        self.workers.set_usable_slots(worker, usable_slots);
+        if usable_slots < slots {
             let host = self.workers[&worker].host;
-            self.effects.push(Effect::Report(Report::Crowded { host, room, slots, reason }));
+            self.effects.push(ManagerEffect::Report(ManagerReport::SlotsReduced { host, usable_slots, slots, reason }));
         }
     }
 
     fn on_recalled(&mut self, worker: WorkerId, attempt: AttemptId) {
-        // An agent that has said that the attempt runs can't give it back. That agent is wrong, and the attempt may still run.
-        if self.workers.attempt_on(worker, attempt).is_none_or(|held| held.since.is_some()) {
+        // An agent cannot return an attempt that it has reported as started. Ignore such a message, because the attempt
+        // may still be running.
+        if self.workers.attempt_on(worker, attempt).is_none_or(|assignment| assignment.started_at.is_some()) {
             return;
         }
-        let held = self.release(attempt);
-        self.note_over(attempt);
-        self.never_began(held.task, attempt);
-        if held.phase.is_live() {
-            self.jobs.remove_attempt(held.task, attempt);
-            self.wait_again(held.task);
+        let assignment = self.release_attempt(attempt);
+        self.record_attempt_dropped(attempt);
+        self.uncount_attempt(assignment.task, attempt);
+        if assignment.phase.is_live() {
+            self.jobs.remove_attempt(assignment.task, attempt);
+            self.reschedule(assignment.task);
         } else {
-            self.release_leftover(held.task, attempt);
+            self.unfence_after_exit(assignment.task, attempt);
         }
     }
 
-    /// Takes back the count of an attempt that never began. An attempt that an earlier manager started stays counted.
-    fn never_began(&mut self, task: TaskId, attempt: AttemptId) {
+    /// Removes an attempt that never started from its task's attempt count. Attempts of previous managers remain
+    /// counted.
+    fn uncount_attempt(&mut self, task: TaskId, attempt: AttemptId) {
         if attempt.epoch == self.config.epoch && !self.jobs.state(task).is_final() {
-            self.jobs[task].tried -= 1;
+            self.jobs[task].attempt_count -= 1;
         }
     }
 
-    fn on_finished(&mut self, worker: WorkerId, attempt: AttemptId, outcome: Outcome, process: Option<ProcessEnd>) {
+    fn on_finished(
+        &mut self,
+        worker: WorkerId,
+        attempt: AttemptId,
+        outcome: AttemptOutcome,
+        process: Option<ProcessExit>,
+    ) {
         let host = self.workers[&worker].host;
-        let held = self.workers.attempt_on(worker, attempt);
-        let was_leaving = held.is_some_and(|held| self.services.is_leaving(held.task.job, attempt));
-        if held.is_some() {
-            self.release(attempt);
+        let assignment = self.workers.attempt_on(worker, attempt);
+        let was_being_replaced =
+            assignment.is_some_and(|assignment| self.services.is_being_replaced(assignment.task.job, attempt));
+        if assignment.is_some() {
+            self.release_attempt(attempt);
         }
-        if let Some(Attempt { task, phase, since, .. }) = held.filter(|held| held.phase.is_live()) {
-            if let (Outcome::Completed(_), Some(since)) = (&outcome, since) {
-                self.jobs.note_pace(task.job, self.now.since(since));
+        if let Some(AssignedAttempt { task, phase, started_at, .. }) =
+            assignment.filter(|assignment| assignment.phase.is_live())
+        {
+            if let (AttemptOutcome::Completed(_), Some(started_at)) = (&outcome, started_at) {
+                self.jobs.record_duration(task.job, self.now.since(started_at));
             }
-            if outcome == Outcome::Cancelled && phase != Phase::Running {
-                self.never_began(task, attempt);
+            if outcome == AttemptOutcome::Cancelled && phase != AttemptPhase::Running {
+                self.uncount_attempt(task, attempt);
             }
-            // A replica is stopped only when nothing needs it, or when another one takes its place.
-            let was_stopped = self.is_stopping() || phase == Phase::Stopping || self.services.contains(task.job);
-            let tried = Tried { task, attempt, host, process };
-            if let Outcome::Failed { fault: Fault::Preempted, .. } = outcome {
-                // Any other task would be preempted there too.
-                self.workers.end_allocation(worker, self.now);
+            // A replica is only ever stopped deliberately: because its service is no longer needed, or to be replaced.
+            let was_asked_to_stop =
+                self.is_stopping() || phase == AttemptPhase::Stopping || self.services.contains(task.job);
+            let attempt_info = AttemptInfo { task, attempt, host, process };
+            if let AttemptOutcome::Failed { cause: FailureCause::Preempted, .. } = outcome {
+                // Any further task on this worker would also be preempted.
+                self.workers.expire_allocation(worker, self.now);
             }
-            if was_leaving && !self.services.is_retired(task.job) {
-                // The exit status of a replica that was told to make way is not a failure of the service.
-                self.give_back(tried);
+            if was_being_replaced && !self.services.is_retired(task.job) {
+                // The replica was asked to stop, so its exit status does not indicate a failure of the service.
+                self.discard_and_reschedule(attempt_info);
             } else {
-                self.on_live_outcome(tried, outcome, was_stopped);
+                self.on_live_outcome(attempt_info, outcome, was_asked_to_stop);
             }
         } else {
-            if let Some(Attempt { task, since: None, .. }) = held
-                && outcome == Outcome::Cancelled
+            if let Some(AssignedAttempt { task, started_at: None, .. }) = assignment
+                && outcome == AttemptOutcome::Cancelled
             {
-                self.never_began(task, attempt);
+                self.uncount_attempt(task, attempt);
             }
-            // The result stays if another worker holds that attempt, because it is that worker's.
+            // If another worker holds this attempt, the stored result belongs to that worker and must not be discarded.
             if !self.workers.attempts().contains_key(&attempt) {
-                self.effects.push(Effect::Discard { attempt });
+                self.effects.push(ManagerEffect::DiscardResult { attempt });
             }
-            self.effects.push(Effect::Report(Report::Late { attempt, host }));
-            if let Some(Attempt { task, .. }) = held {
-                self.release_leftover(task, attempt);
+            self.effects.push(ManagerEffect::Report(ManagerReport::LateOutcome { attempt, host }));
+            if let Some(AssignedAttempt { task, .. }) = assignment {
+                self.unfence_after_exit(task, attempt);
             }
         }
-        self.effects.push(Effect::Send { worker, message: ToAgent::Acknowledge { attempt } });
+        self.effects.push(ManagerEffect::Send { worker, message: ToAgent::Acknowledge { attempt } });
     }
 
-    fn on_live_outcome(&mut self, tried: Tried, outcome: Outcome, was_stopped: bool) {
-        let is_replaced = self.services.contains(tried.task.job) && !self.services.is_retired(tried.task.job);
+    fn on_live_outcome(&mut self, attempt_info: AttemptInfo, outcome: AttemptOutcome, was_asked_to_stop: bool) {
+        let needs_restart =
+            self.services.contains(attempt_info.task.job) && !self.services.is_retired(attempt_info.task.job);
         match outcome {
-            Outcome::Completed(_) if is_replaced => self.give_back(tried),
-            Outcome::Completed(summary) => self.on_success(tried, summary),
-            Outcome::Failed { fault: Fault::Inputs, .. } if self.retries.count_move(tried.task) => {
-                self.give_back(tried);
+            AttemptOutcome::Completed(_) if needs_restart => self.discard_and_reschedule(attempt_info),
+            AttemptOutcome::Completed(summary) => self.on_success(attempt_info, summary),
+            AttemptOutcome::Failed { cause: FailureCause::InputsChanged, .. }
+                if self.retries.record_input_change(attempt_info.task) =>
+            {
+                self.discard_and_reschedule(attempt_info);
             }
-            Outcome::Failed { fault: fault @ (Fault::Busy | Fault::Preempted), .. } => {
-                let Tried { task, attempt, host, .. } = tried;
-                let is_preempted = fault == Fault::Preempted;
+            AttemptOutcome::Failed { cause: cause @ (FailureCause::GpuBusy | FailureCause::Preempted), .. } => {
+                let AttemptInfo { task, attempt, host, .. } = attempt_info;
+                let is_preempted = cause == FailureCause::Preempted;
                 if !is_preempted {
-                    self.never_began(task, attempt);
+                    self.uncount_attempt(task, attempt);
                 }
-                self.effects.push(Effect::Report(Report::Requeued { task, host, is_preempted }));
-                self.give_back(tried);
+                self.effects.push(ManagerEffect::Report(ManagerReport::Requeued { task, host, is_preempted }));
+                self.discard_and_reschedule(attempt_info);
             }
-            Outcome::Failed { reason, fault, result } => {
-                self.on_attempt_failed(tried, fault, &reason, result.is_some());
+            AttemptOutcome::Failed { reason, cause, result } => {
+                self.on_attempt_failed(attempt_info, cause, &reason, result.is_some());
             }
-            Outcome::Cancelled if was_stopped => self.give_back(tried),
-            Outcome::Cancelled => {
-                self.on_attempt_failed(tried, Fault::Task, "the agent cancelled the task unexpectedly", false);
+            AttemptOutcome::Cancelled if was_asked_to_stop => self.discard_and_reschedule(attempt_info),
+            AttemptOutcome::Cancelled => {
+                self.on_attempt_failed(
+                    attempt_info,
+                    FailureCause::Task,
+                    "the agent cancelled the task unexpectedly",
+                    false,
+                );
             }
         }
     }
 
-    /// Drops an attempt whose end says nothing of its task. The task waits again.
-    fn give_back(&mut self, Tried { task, attempt, .. }: Tried) {
-        self.effects.push(Effect::Discard { attempt });
-        self.note_over(attempt);
+    /// Discards an attempt whose outcome counts as neither a success nor a failure, and reschedules its task.
+    fn discard_and_reschedule(&mut self, AttemptInfo { task, attempt, .. }: AttemptInfo) {
+        self.effects.push(ManagerEffect::DiscardResult { attempt });
+        self.record_attempt_dropped(attempt);
         self.jobs.remove_attempt(task, attempt);
-        self.wait_again(task);
-        self.save_retries(task);
+        self.reschedule(task);
+        self.save_retry_state(task);
     }
 
-    fn on_success(&mut self, tried: Tried, summary: ResultSummary) {
-        let Tried { task, attempt, host, process } = tried;
-        self.jobs.clear_lacks(task.job, host);
+    fn on_success(&mut self, attempt_info: AttemptInfo, summary: ResultSummary) {
+        let AttemptInfo { task, attempt, host, process } = attempt_info;
+        self.jobs.clear_rejections(task.job, host);
         if self.quarantines.clear(host) {
-            self.save(self.quarantines.saved(host, self.now));
+            self.save_state(self.quarantines.saved_state(host, self.now));
         }
-        self.effects.push(Effect::Keep { attempt, task, is_empty: summary.bytes == 0 });
-        let kept = Kept { task, attempt, host, process, summary };
-        match self.jobs[task.job].spec.commits {
-            true => self.commit(kept),
-            false => self.complete(kept),
+        self.effects.push(ManagerEffect::AcceptResult { attempt, task, is_empty: summary.bytes == 0 });
+        let result = AcceptedResult { task, attempt, host, process, summary };
+        match self.jobs[task.job].spec.commits_outputs {
+            true => self.start_commit(result),
+            false => self.complete_task(result),
         }
     }
 
-    pub(super) fn complete(&mut self, kept: Kept) {
-        let Kept { task, attempt, host, process, summary } = kept;
-        self.end_task(task, TaskState::Completed, Some(kept.into()), None, Some(summary));
-        let compute = Duration::from_micros(summary.compute_us);
-        self.effects.push(Effect::Report(Report::Completed { task, attempt, host, compute, process }));
+    pub(super) fn complete_task(&mut self, result: AcceptedResult) {
+        let AcceptedResult { task, attempt, host, process, summary } = result;
+        self.finish_and_deliver(task, TaskState::Completed, Some(result.into()), None, Some(summary));
+        let run_time = Duration::from_micros(summary.compute_us);
+        self.effects.push(ManagerEffect::Report(ManagerReport::Completed { task, attempt, host, run_time, process }));
     }
 
-    pub(super) fn fail_task(&mut self, task: TaskId, reason: String, kept: Option<Tried>) {
-        self.end_task(task, TaskState::Failed, kept, Some(reason), None);
+    pub(super) fn fail_task(&mut self, task: TaskId, reason: String, accepted_attempt: Option<AttemptInfo>) {
+        self.finish_and_deliver(task, TaskState::Failed, accepted_attempt, Some(reason), None);
     }
 
-    /// Ends a replica of a service that isn't needed any more and doesn't run.
-    pub(super) fn end_unrun(&mut self, task: TaskId) {
-        self.end_task(task, TaskState::Completed, None, None, None);
+    /// Completes a replica that is not running and whose service is no longer needed.
+    pub(super) fn complete_stopped_replica(&mut self, task: TaskId) {
+        self.finish_and_deliver(task, TaskState::Completed, None, None, None);
     }
 
     pub(super) fn cancel_task(&mut self, task: TaskId, reason: Option<String>) {
-        self.end_task(task, TaskState::Cancelled, None, reason, None);
+        self.finish_and_deliver(task, TaskState::Cancelled, None, reason, None);
     }
 
-    /// Puts a task into a final state, records that if the journal gets an entry for it, and tells the job's sink. `kept`
-    /// is the attempt whose result is kept.
-    fn end_task(
+    /// Puts a task into a final state, journals the outcome if necessary, and delivers it to the job's sink.
+    ///
+    /// `accepted_attempt` is the attempt whose result was stored, if any.
+    fn finish_and_deliver(
         &mut self,
         task: TaskId,
         state: TaskState,
-        kept: Option<Tried>,
+        accepted_attempt: Option<AttemptInfo>,
         reason: Option<String>,
         summary: Option<ResultSummary>,
     ) {
-        let before = self.finish_task(task, state);
-        self.leave_workers(task, before, kept.map(|tried| tried.attempt));
-        let last = kept.or(self.retries.remove(task));
-        let end = TaskEnd {
+        let previous_state = self.set_final_state(task, state);
+        self.unschedule_task(task, previous_state, accepted_attempt.map(|attempt_info| attempt_info.attempt));
+        let last_attempt = accepted_attempt.or(self.retries.remove(task));
+        let outcome = TaskOutcome {
             task,
             state: self.lifecycle(task),
-            attempt: last.map(|tried| tried.attempt),
-            attempts: self.jobs[task].tried,
-            host: last.map(|tried| tried.host),
-            has_result: kept.is_some(),
-            process: last.and_then(|tried| tried.process),
+            attempt: last_attempt.map(|attempt_info| attempt_info.attempt),
+            attempt_count: self.jobs[task].attempt_count,
+            host: last_attempt.map(|attempt_info| attempt_info.host),
+            has_result: accepted_attempt.is_some(),
+            process: last_attempt.and_then(|attempt_info| attempt_info.process),
             reason,
         };
-        if end.is_noted() {
-            self.effects.push(Effect::Record(Record::Ended { end: end.clone(), summary }));
+        if outcome.is_journaled() {
+            self.effects.push(ManagerEffect::Record(ManagerRecord::TaskFinished { outcome: outcome.clone(), summary }));
         }
-        self.effects.push(Effect::Deliver(end));
+        self.effects.push(ManagerEffect::Deliver(outcome));
     }
 
-    /// Puts a task into a final state, and releases the services of its job if it was the last. Returns its previous state.
-    pub(super) fn finish_task(&mut self, task: TaskId, state: TaskState) -> TaskState {
-        let before = self.jobs.finish(task, state);
-        if self.jobs[task.job].is_over() {
-            self.services.remove_user(task.job, &self.jobs[task.job].spec.after);
+    /// Puts a task into a final state and returns its previous state. If this finishes the job, the job no longer
+    /// counts as a user of its services.
+    pub(super) fn set_final_state(&mut self, task: TaskId, state: TaskState) -> TaskState {
+        let previous_state = self.jobs.finish(task, state);
+        if self.jobs[task.job].is_finished() {
+            self.services.remove_user(task.job, &self.jobs[task.job].spec.dependencies);
         }
-        before
+        previous_state
     }
 
-    /// Withdraws a task that needs no worker any more, and stops all attempts that it had other than the one that counted.
-    pub(super) fn leave_workers(&mut self, task: TaskId, before: TaskState, counted: Option<AttemptId>) {
-        self.withdraw(task);
-        self.release_from_holds(task);
-        for attempt in before.live().filter(|&attempt| Some(attempt) != counted) {
+    /// Stops scheduling a task that needs no more attempts, and cancels all of its attempts except the accepted one.
+    pub(super) fn unschedule_task(
+        &mut self,
+        task: TaskId,
+        previous_state: TaskState,
+        accepted_attempt: Option<AttemptId>,
+    ) {
+        self.cancel_requeue(task);
+        self.clear_task_holds(task);
+        for attempt in previous_state.live_attempts().filter(|&attempt| Some(attempt) != accepted_attempt) {
             self.workers.cancel(attempt, &mut self.effects);
-            self.note_unready(task, attempt);
+            self.remove_replica_attempt(task, attempt);
         }
     }
 
-    /// Notes that an attempt is over, so that a manager that resumes the batch needn't wait for it.
-    pub(super) fn note_over(&mut self, attempt: AttemptId) {
-        self.effects.push(Effect::Record(Record::Over { attempt }));
+    /// Journals that an attempt can no longer be running, so that the next manager does not wait for it.
+    pub(super) fn record_attempt_dropped(&mut self, attempt: AttemptId) {
+        self.effects.push(ManagerEffect::Record(ManagerRecord::AttemptDropped { attempt }));
     }
 
-    /// Forgets an attempt that its worker doesn't hold any more.
-    pub(super) fn release(&mut self, attempt: AttemptId) -> Attempt {
-        let held = self.workers.release(attempt, &self.jobs);
-        self.note_unready(held.task, attempt);
-        held
+    /// Removes an attempt that its worker no longer holds.
+    pub(super) fn release_attempt(&mut self, attempt: AttemptId) -> AssignedAttempt {
+        let assignment = self.workers.release(attempt, &self.jobs);
+        self.remove_replica_attempt(assignment.task, attempt);
+        assignment
     }
 }

@@ -1,40 +1,41 @@
-//! Starts and ends the quarantines of hosts.
+//! Decides when a host enters and leaves quarantine.
 
 use titan_proto::id::TaskId;
 
 use super::Manager;
-use crate::effect::{Effect, Record, Report};
+use crate::effect::{ManagerEffect, ManagerRecord, ManagerReport};
 use crate::event::HostId;
 use crate::worker::Worker;
 
 impl Manager {
-    /// Counts a fault of a host that isn't a task's own, and keeps the host away if it has had too many.
-    pub(super) fn count_host_fault(&mut self, host: HostId, reason: &str) {
+    /// Records a failure that a host caused, and quarantines the host after too many consecutive faults.
+    pub(super) fn record_host_fault(&mut self, host: HostId, reason: &str) {
         if self.is_stopping() {
             return;
         }
-        self.effects.push(Effect::Record(Record::HostFault { host }));
-        self.effects.push(Effect::Report(Report::HostFault { host }));
-        let is_due = self.quarantines.count_fault(host) && !self.config.quarantine.is_zero();
-        if !is_due || self.others(host).next().is_none() || self.is_needed(host) {
-            return self.save(self.quarantines.saved(host, self.now));
+        self.effects.push(ManagerEffect::Record(ManagerRecord::HostFault { host }));
+        self.effects.push(ManagerEffect::Report(ManagerReport::HostFault { host }));
+        let should_quarantine = self.quarantines.record_fault(host) && !self.config.quarantine_duration.is_zero();
+        if !should_quarantine || self.other_available_workers(host).next().is_none() || self.is_host_needed(host) {
+            return self.save_state(self.quarantines.saved_state(host, self.now));
         }
-        let report = self.quarantines.start(host, reason, self.config.quarantine, self.now);
-        self.save(self.quarantines.saved(host, self.now));
-        self.effects.push(Effect::Report(report));
-        // Attempts that haven't begun there go elsewhere.
-        let held = self.worker_on(host).map(|worker| worker.attempts.clone());
-        self.workers.recall(held.unwrap_or_default(), &mut self.effects);
+        let report = self.quarantines.start(host, reason, self.config.quarantine_duration, self.now);
+        self.save_state(self.quarantines.saved_state(host, self.now));
+        self.effects.push(ManagerEffect::Report(report));
+        // Recall the queued attempts, so that they run on other hosts.
+        let attempts = self.worker_on(host).map(|worker| worker.attempts.clone());
+        self.workers.recall(attempts.unwrap_or_default(), &mut self.effects);
     }
 
-    /// Gives tasks again to hosts whose time is over, or that are needed.
-    pub(super) fn review_quarantines(&mut self) {
-        for (host, until) in self.quarantines.iter().collect::<Vec<_>>() {
-            let is_over = until <= self.now;
-            if is_over || self.is_needed(host) {
+    /// Lifts the quarantines that have expired, and those of hosts that a queued task needs.
+    pub(super) fn lift_quarantines(&mut self) {
+        for (host, expires_at) in self.quarantines.iter().collect::<Vec<_>>() {
+            let has_expired = expires_at <= self.now;
+            if has_expired || self.is_host_needed(host) {
                 self.quarantines.release(host);
-                self.save(self.quarantines.saved(host, self.now));
-                self.effects.push(Effect::Report(Report::Released { host, is_needed: !is_over }));
+                self.save_state(self.quarantines.saved_state(host, self.now));
+                self.effects
+                    .push(ManagerEffect::Report(ManagerReport::QuarantineLifted { host, is_early: !has_expired }));
             }
         }
     }
@@ -43,18 +44,19 @@ impl Manager {
         self.workers.get(self.hosts.worker_on(host)?)
     }
 
-    /// Returns the workers on other hosts that get tasks.
-    fn others(&self, host: HostId) -> impl Iterator<Item = &Worker> {
-        self.workers.values().filter(move |worker| worker.host != host && self.gets_tasks(worker))
+    /// Returns the workers on other hosts that accept tasks.
+    fn other_available_workers(&self, host: HostId) -> impl Iterator<Item = &Worker> {
+        self.workers.values().filter(move |worker| worker.host != host && self.accepts_tasks(worker))
     }
 
-    /// Returns true if something waits that this host could do, and no other.
-    pub(super) fn is_needed(&self, host: HostId) -> bool {
-        let here = self.worker_on(host).filter(|worker| worker.is_healthy());
-        let Some(here) = here.filter(|_| !self.recovery.is_adopting()) else { return false };
-        let only_here = |task: TaskId| {
-            self.could_take(task, here) && !self.others(host).any(|worker| self.could_take(task, worker))
+    /// Returns true if this is the only host that can run some queued task.
+    pub(super) fn is_host_needed(&self, host: HostId) -> bool {
+        let host_worker = self.worker_on(host).filter(|worker| worker.is_healthy());
+        let Some(host_worker) = host_worker.filter(|_| !self.recovery.is_adopting()) else { return false };
+        let needs_this_host = |task: TaskId| {
+            self.can_run(task, host_worker)
+                && !self.other_available_workers(host).any(|worker| self.can_run(task, worker))
         };
-        self.queue.heads().any(only_here)
+        self.queue.heads().any(needs_this_host)
     }
 }

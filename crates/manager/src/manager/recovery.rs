@@ -1,6 +1,7 @@
-//! Restores the state that earlier managers have logged, as each job and task is submitted again.
+//! Restores the journaled state of previous managers as jobs and tasks are resubmitted.
 //!
-//! [`Manager::resumed`] names the sources of every part, so a new part needs a decision about its recovery.
+//! [`Manager::resumed`] initializes every field explicitly, so that adding a component forces a decision about how it
+//! is recovered.
 
 use std::ops::Range;
 
@@ -9,46 +10,52 @@ use titan_proto::id::{JobId, TaskId};
 
 use super::Manager;
 use super::control::CANCELLED_BY_USER;
-use crate::config::Config;
-use crate::effect::{Effect, Record, Report};
-use crate::journal::Past;
-use crate::journal::past::{PastState, PastTask};
-use crate::saved::Saved;
-use crate::state::admission::Admission;
+use crate::config::ManagerConfig;
+use crate::effect::{ManagerEffect, ManagerRecord, ManagerReport};
+use crate::journal::RecoveredState;
+use crate::journal::recovered::{RecoveredTask, RecoveredTaskState};
+use crate::saved_state::SavedState;
+use crate::state::admission::AdmissionControl;
 use crate::state::jobs::TaskState;
-use crate::state::recovery::Recovery;
-use crate::state::workers::Workers;
-use crate::status::Lifecycle;
+use crate::state::recovery::RecoveryTracker;
+use crate::state::workers::WorkerTable;
+use crate::status::TaskLifecycle;
 
 impl Manager {
-    /// Makes a manager that continues a batch. Its epoch must be higher than the previous one, and its clock must count from
-    /// the Unix epoch, like the times in the journal.
-    pub fn resumed(config: Config, past: Past) -> Self {
-        assert!(config.epoch > past.epoch, "each manager has an epoch of its own");
-        let has_started = !config.follows && past.previous_end.is_none() && past.schedule.last_start.is_some();
+    /// Creates a manager that resumes a batch.
+    ///
+    /// The new epoch must be higher than the previous one. Timestamps passed to the manager must be Unix times, like
+    /// those in the journal.
+    pub fn resumed(config: ManagerConfig, recovered: RecoveredState) -> Self {
+        assert!(config.epoch > recovered.epoch, "each manager must have a higher epoch than the previous one");
+        let has_started = !config.is_follower
+            && recovered.previous_finish_reason.is_none()
+            && recovered.schedule.last_start.is_some();
         Self {
-            // Logged. `recovery` keeps the rest of the log, which the parts below take as jobs are submitted.
-            controls: past.controls.clone(),
-            recovery: Recovery::new(past, config.follows),
-            // Logged: the last start. The driver repeats the backpressure.
-            admission: Admission::new(has_started),
-            // Logged: outcomes, commits, counters, durations, excluded hosts. Derived: gates and totals.
+            // Journaled. `recovery` stores the remaining journaled state, which the components below restore as jobs
+            // are submitted.
+            controls: recovered.controls.clone(),
+            recovery: RecoveryTracker::new(recovered, config.is_follower),
+            // The time of the last start is journaled. The driver resends the backpressure.
+            admission: AdmissionControl::new(has_started),
+            // Outcomes, commits, counters, durations and excluded hosts are journaled. Gates and totals are derived.
             jobs: Default::default(),
-            // Logged: retry states. Derived: the delayed tasks.
+            // Retry states are journaled. The set of delayed tasks is derived.
             retries: Default::default(),
-            // Logged: attempts that may be running, superseded results. Reported by agents: attempts to stop.
+            // Assigned attempts and superseded results are journaled. Agents report the attempts that must be stopped.
             fencing: Default::default(),
-            // Logged: addresses, failures, updates, shutdowns. Reported by agents: readiness. Derived: users and moves.
+            // Addresses, failures, updates and shutdowns are journaled. Agents report readiness. User counts and moves
+            // are derived.
             services: Default::default(),
-            // Logged.
+            // Journaled.
             quarantines: Default::default(),
-            // Logged: a halt. The driver repeats other reasons to stop.
+            // A halt is journaled. The driver resends any other reason to stop.
             shutdown: Default::default(),
-            // Derived from the above.
+            // Derived from the components above.
             queue: Default::default(),
-            // Reported by the driver and the agents. Attempt numbers and timeouts start again.
+            // Reported by the driver and the agents. Attempt numbers and timeouts are reset.
             hosts: Default::default(),
-            workers: Workers::new(config.policy),
+            workers: WorkerTable::new(config.policy),
             // Valid only within one event.
             now: Default::default(),
             effects: Vec::new(),
@@ -56,84 +63,94 @@ impl Manager {
         }
     }
 
-    /// Logs a piece of state for the next manager.
-    pub(super) fn save(&mut self, saved: Saved) {
-        self.effects.push(Effect::Record(Record::Saved(saved)));
+    /// Journals scheduling state for the next manager.
+    pub(super) fn save_state(&mut self, state: SavedState) {
+        self.effects.push(ManagerEffect::Record(ManagerRecord::Saved(state)));
     }
 
-    /// Restores the state that belongs to no job, and starts the adoption phase.
+    /// Restores the batch-wide state and starts the adoption phase.
     pub(super) fn restore_batch(&mut self) {
-        self.admission.restore(self.recovery.schedule(), self.now);
-        self.quarantines.restore(self.recovery.schedule(), self.now, &mut self.effects);
+        self.admission.restore(self.recovery.schedule_mut(), self.now);
+        self.quarantines.restore(self.recovery.schedule_mut(), self.now, &mut self.effects);
         self.recovery.start_adoption(self.now + self.config.unhealthy_after);
     }
 
-    /// Restores tasks that a job has just got. Returns false if all of them are certainly new.
-    pub(super) fn restore_tasks(&mut self, job: JobId, tasks: Range<u32>) -> bool {
-        if !self.recovery.expects_tasks() && self.controls.cancelled.is_empty() {
+    /// Restores the tasks that were just added to a job. Returns false if none of them can have any history.
+    pub(super) fn restore_tasks(&mut self, job: JobId, indexes: Range<u32>) -> bool {
+        if !self.recovery.expects_tasks() && self.controls.cancelled_tasks.is_empty() {
             return false;
         }
-        let range = TaskId { job, index: tasks.start }..TaskId { job, index: tasks.end };
-        for (task, past) in self.recovery.take_tasks(range.clone()) {
-            self.restore_task(task, past);
+        let range = TaskId { job, index: indexes.start }..TaskId { job, index: indexes.end };
+        for (task, recovered) in self.recovery.take_tasks(range.clone()) {
+            self.restore_task(task, recovered);
             if self.jobs.is_pending(task) {
-                self.retries.restore(task, &mut self.jobs, self.recovery.schedule(), self.now);
+                self.retries.restore(task, &mut self.jobs, self.recovery.schedule_mut(), self.now);
                 self.restore_reopening(task);
             }
         }
-        if let Some(&index) = self.recovery.schedule().first_failed.get(&job).filter(|index| tasks.contains(index)) {
+        if let Some(&index) =
+            self.recovery.schedule_mut().first_failed_index.get(&job).filter(|index| indexes.contains(index))
+        {
             self.jobs.restore_first_failure(TaskId { job, index });
         }
-        for task in self.controls.cancelled.range(range.clone()).copied().collect::<Vec<_>>() {
+        for task in self.controls.cancelled_tasks.range(range.clone()).copied().collect::<Vec<_>>() {
             self.on_cancel_task(task, Some(CANCELLED_BY_USER));
         }
         self.hold_for_adoption(range);
         true
     }
 
-    /// Lets the sink finish the failure that a retry supersedes.
+    /// Delivers a failure that the user retried before it was reported, and then reopens the task.
     fn restore_reopening(&mut self, task: TaskId) {
-        if let Some(end) = self.recovery.take_superseded(task) {
+        if let Some(outcome) = self.recovery.take_superseded(task) {
             self.fencing.start_reopening(task, &self.config, self.now);
-            let report = Report::Reopened { tasks: SortedSet::from([task]) };
-            self.effects.extend([Effect::Deliver(end), Effect::Reopen { task }, Effect::Report(report)]);
+            let report = ManagerReport::Reopened { tasks: SortedSet::from([task]) };
+            self.effects.extend([
+                ManagerEffect::Deliver(outcome),
+                ManagerEffect::Reopen { task },
+                ManagerEffect::Report(report),
+            ]);
         }
     }
 
-    /// Returns true while the output files of an earlier manager's results are being written.
+    /// Returns true while results that a previous manager accepted are still being committed.
     pub(super) fn has_recovered_commits(&self) -> bool {
-        self.jobs.commits().values().any(|kept| kept.attempt.epoch < self.config.epoch)
+        self.jobs.commits().values().any(|result| result.attempt.epoch < self.config.epoch)
     }
 
-    pub(super) fn restore_task(&mut self, task: TaskId, PastTask { state, failures, tried, .. }: PastTask) {
+    pub(super) fn restore_task(
+        &mut self,
+        task: TaskId,
+        RecoveredTask { state, failures, attempt_count, .. }: RecoveredTask,
+    ) {
         self.jobs[task].failures = failures;
-        self.jobs[task].tried = tried;
+        self.jobs[task].attempt_count = attempt_count;
         match state {
-            PastState::Open => {}
-            PastState::Kept(kept) => {
-                self.jobs.start_commit(*kept);
-                self.effects.push(Effect::Commit { task });
+            RecoveredTaskState::Unfinished => {}
+            RecoveredTaskState::Committing(result) => {
+                self.jobs.start_commit(*result);
+                self.effects.push(ManagerEffect::Commit { task });
             }
-            PastState::Ended(past) => {
-                self.restore_end(task, past.end.state);
-                if let (Lifecycle::Failed, Some(reason)) = (past.end.state, &past.end.reason) {
-                    self.services.note_service_failed(task, reason);
+            RecoveredTaskState::Finished(finished) => {
+                self.restore_final_state(task, finished.outcome.state);
+                if let (TaskLifecycle::Failed, Some(reason)) = (finished.outcome.state, &finished.outcome.reason) {
+                    self.services.record_permanent_failure(task, reason);
                 }
-                if !past.is_told {
-                    self.effects.push(Effect::Deliver(past.end));
+                if !finished.is_reported {
+                    self.effects.push(ManagerEffect::Deliver(finished.outcome));
                 }
             }
-            PastState::Settled => self.restore_end(task, Lifecycle::Completed),
+            RecoveredTaskState::Reported => self.restore_final_state(task, TaskLifecycle::Completed),
         }
     }
 
-    fn restore_end(&mut self, task: TaskId, state: Lifecycle) {
+    fn restore_final_state(&mut self, task: TaskId, state: TaskLifecycle) {
         let state = match state {
-            Lifecycle::Completed => TaskState::Completed,
-            Lifecycle::Failed => TaskState::Failed,
-            // A CANCELLED task waits again, and no other state is an end.
+            TaskLifecycle::Completed => TaskState::Completed,
+            TaskLifecycle::Failed => TaskState::Failed,
+            // A CANCELLED task runs again, and the other states are not final.
             _ => return,
         };
-        self.finish_task(task, state);
+        self.set_final_state(task, state);
     }
 }

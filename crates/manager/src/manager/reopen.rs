@@ -1,83 +1,87 @@
 //! Retries FAILED tasks while the batch runs, together with the tasks that were CANCELLED because of them.
 //!
-//! A task has one place in the spool. So a reopened task starts only after its sink has let go of the previous result.
+//! The spool stores only one result per task, so a reopened task starts only after its sink has dropped the previous
+//! result.
 
 use titan_collections::SortedSet;
 use titan_proto::id::{JobId, TaskId};
 
 use super::Manager;
-use crate::effect::{Effect, Report};
-use crate::state::jobs::{Gate, TaskState, Wait};
+use crate::effect::{ManagerEffect, ManagerReport};
+use crate::state::jobs::{DependencyGate, DependencyStatus, TaskState};
 
 impl Manager {
     /// Returns the FAILED tasks, in order.
     pub fn failed_tasks(&self) -> impl Iterator<Item = TaskId> {
-        let all = self.jobs.ids().flat_map(|job| self.jobs.tasks(job));
-        all.filter(|task| self.jobs.state(*task) == TaskState::Failed)
+        let tasks = self.jobs.ids().flat_map(|job| self.jobs.tasks(job));
+        tasks.filter(|task| self.jobs.state(*task) == TaskState::Failed)
     }
 
-    /// Returns true if a task waits for [`crate::Event::Reopened`].
+    /// Returns true if any task is waiting for [`crate::ManagerEvent::Reopened`].
     pub fn is_reopening(&self) -> bool {
         self.fencing.is_reopening()
     }
 
-    pub(super) fn retry(&mut self, tasks: &[TaskId]) {
-        // A service that has stopped cannot return, so the driver refuses this.
+    pub(super) fn retry_failed_tasks(&mut self, tasks: &[TaskId]) {
+        // The driver rejects retries in a batch with services, because a service that has shut down cannot be
+        // restarted.
         if self.is_stopping() || !self.services.is_empty() {
             return;
         }
-        let mut reopened = SortedSet::new();
+        let mut reopened_tasks = SortedSet::new();
         for &task in tasks {
             if self.jobs.state(task) == TaskState::Failed {
-                self.reopen(task);
-                reopened.insert(task);
+                self.reopen_task(task);
+                reopened_tasks.insert(task);
             }
         }
         // A job depends only on earlier ones, so one pass reaches all indirect dependents.
         for job in self.jobs.ids() {
-            if !self.jobs[job].spec.after.is_empty() {
-                self.reopen_dependents(job, &mut reopened);
+            if !self.jobs[job].spec.dependencies.is_empty() {
+                self.reopen_dependents(job, &mut reopened_tasks);
             }
-            self.jobs.review_spoiled(job);
+            self.jobs.recompute_first_unsuccessful(job);
         }
-        self.effects.push(Effect::Report(Report::Reopened { tasks: reopened }));
+        self.effects.push(ManagerEffect::Report(ManagerReport::Reopened { tasks: reopened_tasks }));
     }
 
     pub(super) fn on_reopened(&mut self, task: TaskId) {
         if self.fencing.finish_reopening(task) {
-            self.look_at_task(task);
+            self.reevaluate_task(task);
         }
     }
 
     /// Reevaluates the dependencies of a job's tasks after tasks of earlier jobs were reopened.
-    fn reopen_dependents(&mut self, job: JobId, reopened: &mut SortedSet<TaskId>) {
+    fn reopen_dependents(&mut self, job: JobId, reopened_tasks: &mut SortedSet<TaskId>) {
         self.jobs.reset_gate(job, &self.services);
-        if matches!(self.jobs[job].gate, Gate::Shut(_)) {
+        if matches!(self.jobs[job].gate, DependencyGate::Failed(_)) {
             return;
         }
         for task in self.jobs.tasks(job) {
-            match (self.jobs.state(task), self.jobs.find_wait(task)) {
-                (TaskState::Cancelled, Wait::Longer | Wait::Over) if !self.controls.cancelled.contains(&task) => {
-                    self.reopen(task);
-                    reopened.insert(task);
+            match (self.jobs.state(task), self.jobs.per_task_status(task)) {
+                (TaskState::Cancelled, DependencyStatus::Pending | DependencyStatus::Satisfied)
+                    if !self.controls.cancelled_tasks.contains(&task) =>
+                {
+                    self.reopen_task(task);
+                    reopened_tasks.insert(task);
                 }
-                // It was going to run despite the failure, and now waits for the new outcome.
-                (TaskState::Pending, Wait::Longer) => self.queue.remove(task),
+                // The task was allowed to run despite the upstream failure, but must now wait for the retry's outcome.
+                (TaskState::Pending, DependencyStatus::Pending) => self.queue.remove(task),
                 _ => {}
             }
         }
     }
 
-    fn reopen(&mut self, task: TaskId) {
-        if self.jobs[task.job].is_over() {
-            self.services.add_user(task.job, &self.jobs[task.job].spec.after);
+    fn reopen_task(&mut self, task: TaskId) {
+        if self.jobs[task.job].is_finished() {
+            self.services.add_user(task.job, &self.jobs[task.job].spec.dependencies);
         }
         self.jobs.reopen(task);
         self.fencing.start_reopening(task, &self.config, self.now);
-        self.effects.push(Effect::Reopen { task });
-        if !self.jobs.may_run_twice(task) {
-            let stopping = self.workers.attempts_where(|held| held.task == task);
-            stopping.into_iter().for_each(|attempt| self.fencing.add_leftover(task, attempt));
+        self.effects.push(ManagerEffect::Reopen { task });
+        if !self.jobs.allows_overlap(task) {
+            let stopping_attempts = self.workers.attempts_where(|assignment| assignment.task == task);
+            stopping_attempts.into_iter().for_each(|attempt| self.fencing.add_stopping_attempt(task, attempt));
         }
     }
 }

@@ -1,70 +1,75 @@
-//! Replacing replicas on unreachable hosts, for services whose replicas may run twice.
+//! Replaces replicas on unresponsive hosts, for services whose attempts may overlap.
 //!
-//! The replacement is a second attempt at the same task. The original keeps its place if its host responds before the replacement is
-//! ready, so a short network outage restarts nothing. Either way, the surplus copy is stopped.
+//! The replacement is a second attempt of the same task. If the original's host responds before the replacement is
+//! ready, the replacement is stopped, so a brief network outage causes no restart. Otherwise the original is stopped.
 
 use titan_proto::id::{AttemptId, TaskId};
 
 use super::Manager;
 use crate::event::WorkerId;
-use crate::worker::Phase;
+use crate::worker::AttemptPhase;
 
 impl Manager {
     /// Returns true if a live attempt is on a HEALTHY worker and is expected to keep running.
-    pub(super) fn is_staying(&self, attempt: AttemptId) -> bool {
-        self.workers.is_heard(attempt) && !self.is_exiting(attempt)
+    pub(super) fn is_healthy_attempt(&self, attempt: AttemptId) -> bool {
+        self.workers.is_on_healthy_worker(attempt) && !self.is_exiting(attempt)
     }
 
-    /// Leaves one copy of each replica on a worker that responds again.
-    pub(super) fn stop_replacements_of(&mut self, worker: WorkerId) {
-        for (own, other) in self.duplicates_on(worker) {
-            self.stop_surplus(if self.is_exiting(own) { own } else { other });
+    /// Stops one attempt of each duplicated replica on a worker that has become responsive again. The worker's own
+    /// attempt is preferred, unless it is already exiting.
+    pub(super) fn stop_duplicate_replicas(&mut self, worker: WorkerId) {
+        for (attempt, duplicate) in self.duplicates_on(worker) {
+            self.stop_duplicate(if self.is_exiting(attempt) { attempt } else { duplicate });
         }
     }
 
-    /// Gives up replacements on a worker that has fallen silent too, so that another replacement can start.
-    pub(super) fn stop_silent_replacements(&mut self, worker: WorkerId) {
-        for (own, other) in self.duplicates_on(worker) {
-            if !self.workers.is_heard(other) {
-                let task = self.workers.attempt(own).task;
-                self.stop_surplus(own);
-                self.wait_again(task);
+    /// Stops the replacements on a newly unresponsive worker if their originals are also unresponsive, so that new
+    /// replacements can start elsewhere.
+    pub(super) fn stop_unresponsive_replacements(&mut self, worker: WorkerId) {
+        for (attempt, duplicate) in self.duplicates_on(worker) {
+            if !self.workers.is_on_healthy_worker(duplicate) {
+                let task = self.workers.attempt(attempt).task;
+                self.stop_duplicate(attempt);
+                self.reschedule(task);
             }
         }
     }
 
-    /// Stops the other copy of a replica that reports ready. Returns false if the report is void, because this copy is the one exiting.
-    pub(super) fn keep_ready_copy(&mut self, task: TaskId, attempt: AttemptId) -> bool {
-        let Some(other) = self.other_copy(task, attempt) else { return true };
-        let is_kept = !self.is_exiting(attempt);
-        if is_kept {
-            self.stop_surplus(other);
+    /// Stops the duplicate of an attempt that has reported ready. Returns false if the report must be ignored, because
+    /// the attempt has a duplicate and is itself exiting.
+    pub(super) fn try_keep_ready_attempt(&mut self, task: TaskId, attempt: AttemptId) -> bool {
+        let Some(duplicate) = self.duplicate_attempt(task, attempt) else { return true };
+        let should_keep = !self.is_exiting(attempt);
+        if should_keep {
+            self.stop_duplicate(duplicate);
         }
-        is_kept
+        should_keep
     }
 
     fn is_exiting(&self, attempt: AttemptId) -> bool {
-        let held = self.workers.attempt(attempt);
-        held.phase == Phase::Stopping || self.services.is_leaving(held.task.job, attempt)
+        let assignment = self.workers.attempt(attempt);
+        assignment.phase == AttemptPhase::Stopping || self.services.is_being_replaced(assignment.task.job, attempt)
     }
 
-    fn other_copy(&self, task: TaskId, attempt: AttemptId) -> Option<AttemptId> {
-        let other = self.jobs.state(task).live().find(|other| *other != attempt);
-        other.filter(|_| self.services.contains(task.job) && self.jobs.may_run_twice(task))
+    fn duplicate_attempt(&self, task: TaskId, attempt: AttemptId) -> Option<AttemptId> {
+        let other = self.jobs.state(task).live_attempts().find(|other| *other != attempt);
+        other.filter(|_| self.services.contains(task.job) && self.jobs.allows_overlap(task))
     }
 
-    /// Returns the live replicas of a worker that have a second copy, each with that copy.
+    /// Returns the live replica attempts on a worker that have a duplicate, each paired with that duplicate.
     fn duplicates_on(&self, worker: WorkerId) -> Vec<(AttemptId, AttemptId)> {
-        let live = self.workers[&worker].attempts.iter().copied().filter(|attempt| self.is_live(*attempt));
-        live.filter_map(|own| Some((own, self.other_copy(self.workers.attempt(own).task, own)?))).collect()
+        let live_attempts = self.workers[&worker].attempts.iter().copied().filter(|attempt| self.is_live(*attempt));
+        live_attempts
+            .filter_map(|attempt| Some((attempt, self.duplicate_attempt(self.workers.attempt(attempt).task, attempt)?)))
+            .collect()
     }
 
-    fn stop_surplus(&mut self, attempt: AttemptId) {
-        let held = *self.workers.attempt(attempt);
-        self.jobs.remove_attempt(held.task, attempt);
-        // The next manager must wait for the host of the remaining copy, not for this one.
-        self.note_over(attempt);
+    fn stop_duplicate(&mut self, attempt: AttemptId) {
+        let assignment = *self.workers.attempt(attempt);
+        self.jobs.remove_attempt(assignment.task, attempt);
+        // The next manager must wait for the host of the remaining attempt, not for this attempt's host.
+        self.record_attempt_dropped(attempt);
         self.workers.cancel(attempt, &mut self.effects);
-        self.note_unready(held.task, attempt);
+        self.remove_replica_attempt(assignment.task, attempt);
     }
 }

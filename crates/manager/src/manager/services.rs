@@ -1,226 +1,261 @@
-//! Services: jobs whose tasks, their replicas, run for as long as something needs them. A replica takes no slot. When it ends it is started
-//! again. Jobs that need a service begin when enough replicas are ready, and are told where these are.
+//! Schedules services: jobs whose tasks, called replicas, run for as long as other jobs need them.
+//!
+//! A replica occupies no slot, and is restarted when it exits. Dependent jobs start once enough replicas are ready, and
+//! their workers receive the replicas' endpoints.
 
 use titan_collections::SortedSet;
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::ToAgent;
-use titan_proto::service::Endpoint;
+use titan_proto::service::ServiceEndpoint;
 
 use super::Manager;
-use crate::effect::{Effect, Report};
+use crate::effect::{ManagerEffect, ManagerReport};
 use crate::event::WorkerId;
-use crate::saved::Saved;
+use crate::saved_state::SavedState;
 use crate::state::jobs::TaskState;
-use crate::state::services::{Address, Ready};
+use crate::state::services::{AddressChange, ReadyReplica};
 use crate::worker::Worker;
 
-/// Reason why a replica fails that nothing needs any more, but whose files count.
-pub(super) const LOST_BEFORE_KEPT: &str = "the service was killed or lost its host before its outputs were downloaded";
-/// Reason for a failed replica of a stateful service that tasks have used.
-pub(super) const EMPTIED: &str =
+/// Failure reason for a replica of a retired service whose output files were lost.
+pub(super) const OUTPUTS_LOST_REASON: &str =
+    "the service was killed or lost its host before its outputs were downloaded";
+/// Failure reason for a replica of a stateful service that exited after tasks had used it.
+pub(super) const DATA_LOST_REASON: &str =
     "the service lost the data that tasks had stored in it; rerun those tasks with 'titan resume --retry-failed'";
 
 impl Manager {
-    /// Returns true if every service that a job needs is up at the moment, and none is about to move off a draining host.
-    pub(super) fn is_served(&self, job: JobId) -> bool {
+    /// Returns true if all services that a job depends on are up, and none of them is moving off a draining host.
+    pub(super) fn are_services_available(&self, job: JobId) -> bool {
         self.services.is_empty()
-            || (self.services.first_down(&self.jobs[job].spec.after).is_none() && !self.uses_moving_service(job))
+            || (self.services.first_down(&self.jobs[job].spec.dependencies).is_none() && !self.uses_moving_service(job))
     }
 
-    pub(super) fn on_ready(&mut self, worker: WorkerId, attempt: AttemptId, endpoint: Endpoint) {
-        let held = self.workers.attempt_on(worker, attempt).filter(|held| held.phase.is_live());
-        let Some(task) = held.map(|held| held.task) else { return };
-        if !self.keep_ready_copy(task, attempt) {
+    pub(super) fn on_replica_ready(&mut self, worker: WorkerId, attempt: AttemptId, endpoint: ServiceEndpoint) {
+        let assignment = self.workers.attempt_on(worker, attempt).filter(|assignment| assignment.phase.is_live());
+        let Some(task) = assignment.map(|assignment| assignment.task) else { return };
+        if !self.try_keep_ready_attempt(task, attempt) {
             return;
         }
-        let ready = Ready { attempt, endpoint: endpoint.clone() };
+        let replica = ReadyReplica { attempt, endpoint: endpoint.clone() };
         let epoch = self.config.epoch;
-        let Some(address) = self.services.set_ready(task, ready, epoch, self.now, &mut self.effects) else { return };
-        self.effects.push(Effect::Report(Report::Ready { task, attempt, host: self.workers[&worker].host, endpoint }));
-        self.tell_serving(task.job);
-        match address {
-            Address::Same => {}
-            Address::Moved => self.outdate_those_who_name(task.job, self.workers.newest_attempt(epoch)),
-            Address::Unlogged => self.outdate_those_who_name(task.job, AttemptId { epoch, number: 0 }),
+        let Some(address_change) = self.services.set_ready(task, replica, epoch, self.now, &mut self.effects) else {
+            return;
+        };
+        self.effects.push(ManagerEffect::Report(ManagerReport::ReplicaReady {
+            task,
+            attempt,
+            host: self.workers[&worker].host,
+            endpoint,
+        }));
+        self.broadcast_endpoints(task.job);
+        match address_change {
+            AddressChange::Unchanged => {}
+            AddressChange::Changed => {
+                self.mark_referencing_services_outdated(task.job, self.workers.newest_attempt(epoch));
+            }
+            AddressChange::Unknown => self.mark_referencing_services_outdated(task.job, AttemptId { epoch, number: 0 }),
         }
         for dependent in self.jobs[task.job].dependents.clone() {
-            self.look_at_gate(dependent, task.job);
+            self.reevaluate_gate(dependent, task.job);
         }
     }
 
-    /// Notes that an attempt isn't there any more. If it was a ready replica, those who need it are told.
-    pub(super) fn note_unready(&mut self, task: TaskId, attempt: AttemptId) {
-        if self.services.is_steady(task, attempt, self.now) && !self.jobs.state(task).is_final() {
+    /// Updates a service's state when one of its attempts is no longer live. If the replica was ready, dependent
+    /// workers get the new endpoints.
+    pub(super) fn remove_replica_attempt(&mut self, task: TaskId, attempt: AttemptId) {
+        if self.services.is_stable(task, attempt, self.now) && !self.jobs.state(task).is_final() {
             self.jobs[task].failures = 0;
             self.jobs[task].losses = 0;
         }
         if self.services.remove_attempt(task, attempt) {
-            self.effects.push(Effect::Report(Report::Unready { task, attempt }));
-            self.tell_serving(task.job);
+            self.effects.push(ManagerEffect::Report(ManagerReport::ReplicaUnready { task, attempt }));
+            self.broadcast_endpoints(task.job);
         }
     }
 
-    /// Tells all workers that know of a service where it is now.
-    fn tell_serving(&mut self, service: JobId) {
-        // Attempts of an earlier manager belong to jobs that this one hasn't described there.
-        let knows = |worker: &Worker| {
-            let held = self.workers.attempts_of(worker).map(|held| held.task.job);
-            worker.jobs.iter().copied().chain(held).any(|job| self.jobs[job].depends_on(service))
+    /// Sends a service's current endpoints to all workers with a job that depends on it.
+    fn broadcast_endpoints(&mut self, service: JobId) {
+        // Also check the attempts: the jobs of adopted attempts may be missing from `known_jobs`.
+        let uses_service = |worker: &Worker| {
+            let assigned_jobs = self.workers.attempts_of(worker).map(|assignment| assignment.task.job);
+            worker.known_jobs.iter().copied().chain(assigned_jobs).any(|job| self.jobs[job].depends_on(service))
         };
-        for worker in self.workers.which(knows) {
-            self.send_serving(worker, service);
+        for worker in self.workers.ids_where(uses_service) {
+            self.send_endpoints(worker, service);
         }
         if !self.services.is_up(service) {
-            // Tasks that wait in a worker's queue mustn't begin without it.
-            let waiting = self.workers.attempts_where(|held| self.jobs[held.task.job].depends_on(service));
-            self.workers.recall(waiting, &mut self.effects);
+            // Queued attempts must not start while their service is down.
+            let dependent_attempts =
+                self.workers.attempts_where(|assignment| self.jobs[assignment.task.job].depends_on(service));
+            self.workers.recall(dependent_attempts, &mut self.effects);
         }
     }
 
-    /// Tells where services are that have replicas on a worker which has fallen silent, or speaks again.
-    pub(super) fn tell_serving_of(&mut self, worker: WorkerId) {
-        let held = self.workers.attempts_of(&self.workers[&worker]).map(|held| held.task.job);
-        let services: SortedSet<JobId> = held.filter(|job| self.services.contains(*job)).collect();
-        services.into_iter().for_each(|service| self.tell_serving(service));
+    /// Broadcasts the endpoints of all services with a replica on this worker, after the worker's health has changed.
+    pub(super) fn broadcast_endpoints_hosted_by(&mut self, worker: WorkerId) {
+        let jobs = self.workers.attempts_of(&self.workers[&worker]).map(|assignment| assignment.task.job);
+        let services: SortedSet<JobId> = jobs.filter(|job| self.services.contains(*job)).collect();
+        services.into_iter().for_each(|service| self.broadcast_endpoints(service));
     }
 
-    fn send_serving(&mut self, worker: WorkerId, service: JobId) {
-        let is_heard = |ready: &&Ready| self.workers.is_heard(ready.attempt);
-        let ready = || self.jobs.tasks(service).filter_map(|task| self.services.ready(task));
-        let mut endpoints: Vec<Endpoint> = ready().filter(is_heard).map(|ready| ready.endpoint.clone()).collect();
+    fn send_endpoints(&mut self, worker: WorkerId, service: JobId) {
+        let is_responsive = |replica: &&ReadyReplica| self.workers.is_on_healthy_worker(replica.attempt);
+        let ready_replicas = || self.jobs.tasks(service).filter_map(|task| self.services.ready_replica(task));
+        let mut endpoints: Vec<ServiceEndpoint> =
+            ready_replicas().filter(is_responsive).map(|replica| replica.endpoint.clone()).collect();
         if endpoints.is_empty() {
-            // A replica on a silent host may be there all the same.
-            endpoints = ready().map(|ready| ready.endpoint.clone()).collect();
+            // Fall back to the replicas on unresponsive hosts, which may still be reachable.
+            endpoints = ready_replicas().map(|replica| replica.endpoint.clone()).collect();
         }
         let service = self.jobs[service].spec.name.clone();
-        self.effects.push(Effect::Send { worker, message: ToAgent::Serving { service, endpoints } });
+        self.effects.push(ManagerEffect::Send { worker, message: ToAgent::ServiceEndpoints { service, endpoints } });
     }
 
-    /// Tells a worker where the services are that a job needs, which is new there.
-    pub(super) fn introduce_services(&mut self, worker: WorkerId, job: JobId) {
-        let needed = self.jobs[job].spec.after.iter().map(|after| after.job).filter(|job| self.services.contains(*job));
-        for service in needed.collect::<Vec<_>>() {
-            self.send_serving(worker, service);
+    /// Sends a worker the endpoints of all services that a job depends on, before the job's first attempt there.
+    pub(super) fn send_endpoints_for_job(&mut self, worker: WorkerId, job: JobId) {
+        let services = self.jobs[job]
+            .spec
+            .dependencies
+            .iter()
+            .map(|dependency| dependency.job)
+            .filter(|job| self.services.contains(*job));
+        for service in services.collect::<Vec<_>>() {
+            self.send_endpoints(worker, service);
         }
     }
 
-    /// Returns the next replica that waits, with the worker that is to run it.
-    pub(super) fn next_replica(&self) -> Option<(TaskId, WorkerId)> {
+    /// Returns the next queued replica that can start, with its worker.
+    pub(super) fn next_replica_placement(&self) -> Option<(TaskId, WorkerId)> {
         if self.services.is_empty() {
             return None;
         }
         let replicas = self.queue.heads().filter(|task| self.services.contains(task.job));
-        let mut startable = replicas.filter(|task| self.is_served(task.job) && !self.services.is_retired(task.job));
-        startable.find_map(|task| Some((task, self.find_replica_worker(task)?)))
+        let mut startable_replicas =
+            replicas.filter(|task| self.are_services_available(task.job) && !self.services.is_retired(task.job));
+        startable_replicas.find_map(|task| Some((task, self.find_replica_worker(task)?)))
     }
 
-    /// Returns the worker that is to run a replica: the one that runs fewest of the same service, and then of all services. At the beginning a
-    /// second one of the same service waits for hosts that are still being started.
+    /// Returns the suitable worker with the fewest replicas of the same service. Ties go to the worker with the fewest
+    /// replicas overall.
+    ///
+    /// While more hosts are about to connect, no worker gets a second replica of the same service.
     pub(super) fn find_replica_worker(&self, task: TaskId) -> Option<WorkerId> {
-        // These may be the last tasks that need the service.
+        // The tasks being committed may be the service's last users, in which case it does not need to restart.
         if self.has_recovered_commits() {
             return None;
         }
         let request = &self.jobs[task.job].spec.request;
-        let suits = self.suits(task);
-        let able = self.workers.iter().filter(|(_, worker)| suits(worker) && worker.has_free(request));
-        let replicas = |worker: &Worker| self.workers.attempts_of(worker).filter(|it| it.task.job == task.job).count();
-        let most = if self.hosts.is_any_imminent(self.now) { 0 } else { usize::MAX };
-        let able = able.filter(|(_, worker)| replicas(worker) <= most);
-        able.min_by_key(|(id, worker)| (replicas(worker), worker.used.beside, *id)).map(|(id, _)| id)
+        let is_suitable = self.suitability_filter(task);
+        let candidates =
+            self.workers.iter().filter(|(_, worker)| is_suitable(worker) && worker.has_free_resources(request));
+        let replica_count = |worker: &Worker| {
+            self.workers.attempts_of(worker).filter(|assignment| assignment.task.job == task.job).count()
+        };
+        let max_existing_replicas = if self.hosts.expects_connection_soon(self.now) { 0 } else { usize::MAX };
+        let candidates = candidates.filter(|(_, worker)| replica_count(worker) <= max_existing_replicas);
+        candidates
+            .min_by_key(|(id, worker)| (replica_count(worker), worker.usage.slotless_attempts, *id))
+            .map(|(id, _)| id)
     }
 
-    /// Tells services to end that nothing needs any more. A service that others need ends after those others.
-    pub(super) fn retire_unneeded(&mut self) {
-        while let Some(job) = self.services.unneeded(self.is_stopping()).filter(|_| !self.config.follows) {
-            self.retire(job);
-            self.follow_dependencies();
+    /// Shuts down the services that are no longer needed. A service shuts down only after the services that depend on
+    /// it.
+    pub(super) fn shut_down_unneeded_services(&mut self) {
+        while let Some(job) = self.services.next_unneeded(self.is_stopping()).filter(|_| !self.config.is_follower) {
+            self.shut_down_service(job);
+            self.process_finish_events();
         }
     }
 
-    fn retire(&mut self, job: JobId) {
-        // A replica that stops with the batch restarts with it. Its output files, if it has any, still count.
-        let is_retired = self.services.shut_down(job, !self.is_stopping() || self.jobs[job].spec.commits);
+    fn shut_down_service(&mut self, job: JobId) {
+        // A service that stops with the batch is not retired, so that it restarts on resume. A service with output
+        // files is always retired, so that its files are committed.
+        let is_retired = self.services.shut_down(job, !self.is_stopping() || self.jobs[job].spec.commits_outputs);
         if !self.shutdown.is_interrupted() {
-            self.save(Saved::ShutDown { job, is_retired });
+            self.save_state(SavedState::ServiceShutDown { job, is_retired });
         }
         for task in self.jobs.tasks(job) {
             self.services.unsuspend(task);
             match self.jobs.state(task) {
-                // It may still be running, with output files to fetch.
-                TaskState::Pending if self.is_held(task) && self.jobs[job].spec.commits => {}
+                // The replica may still be running on a disconnected agent, with output files to download.
+                TaskState::Pending if self.is_held(task) && self.jobs[job].spec.commits_outputs => {}
                 TaskState::Pending if self.is_awaited(task) && (self.recovery.is_adopting() || !is_retired) => {}
                 TaskState::Pending => {
                     self.queue.remove(task);
-                    self.end_unrun(task);
+                    self.complete_stopped_replica(task);
                 }
                 state => {
-                    // It may be waiting for a replacement.
-                    self.withdraw(task);
-                    for attempt in state.live() {
+                    // The replica may be queued for a replacement attempt.
+                    self.cancel_requeue(task);
+                    for attempt in state.live_attempts() {
                         let worker = self.workers.attempt(attempt).worker;
-                        self.effects.push(Effect::Send { worker, message: ToAgent::Retire { attempt } });
+                        self.effects.push(ManagerEffect::Send { worker, message: ToAgent::Retire { attempt } });
                     }
                 }
             }
         }
     }
 
-    /// Fails replicas that would begin with nothing, though tasks have put something into their service that isn't there any more. Returns
-    /// true if there were any.
-    pub(super) fn fail_emptied(&mut self) -> bool {
+    /// Fails the queued replicas of stateful services that would restart without the data that tasks have stored in
+    /// them. Returns true if there were any.
+    pub(super) fn fail_replicas_with_lost_data(&mut self) -> bool {
         if self.services.is_empty() || self.is_stopping() {
             return false;
         }
-        let is_emptied = |task: &TaskId| {
-            // One that never ran has lost nothing.
-            let has_run = self.jobs[*task].tried > 0 || self.recovery.is_resumed();
-            has_run && self.find_replica_worker(*task).is_some() && self.loses_work(task.job)
+        let has_lost_data = |task: &TaskId| {
+            // A replica that has never run has no data to lose.
+            let has_run = self.jobs[*task].attempt_count > 0 || self.recovery.is_resumed();
+            has_run && self.find_replica_worker(*task).is_some() && self.restart_loses_data(task.job)
         };
-        let emptied: Vec<TaskId> = self.queue.heads().filter(is_emptied).collect();
-        for &task in &emptied {
+        let replicas: Vec<TaskId> = self.queue.heads().filter(has_lost_data).collect();
+        for &task in &replicas {
             self.queue.remove(task);
-            self.services.note_service_failed(task, EMPTIED);
-            self.fail_task(task, EMPTIED.to_owned(), None);
+            self.services.record_permanent_failure(task, DATA_LOST_REASON);
+            self.fail_task(task, DATA_LOST_REASON.to_owned(), None);
         }
-        !emptied.is_empty()
+        !replicas.is_empty()
     }
 
-    /// True if tasks have put something into a service that goes with its replica, and is still needed.
-    pub(super) fn loses_work(&self, service: JobId) -> bool {
+    /// Returns true if a stateful service is still needed and tasks have used it, so that restarting a replica would
+    /// lose their data.
+    pub(super) fn restart_loses_data(&self, service: JobId) -> bool {
         self.jobs.is_stateful(service) && !self.services.is_retired(service) && self.jobs.was_used(service)
     }
 
-    /// Completes the unneeded replicas on hosts that have not reported. Only outputs are worth waiting for a lease.
-    pub(super) fn end_unreported_replicas(&mut self) {
-        let retired = self.services.ids().filter(|job| self.services.is_retired(*job) && !self.jobs[*job].spec.commits);
-        for task in retired.flat_map(|job| self.jobs.tasks(job)).collect::<Vec<_>>() {
+    /// Completes the replicas of retired services whose hosts have not reported. Replicas with output files are
+    /// skipped, because those files are worth waiting for until the lease expires.
+    pub(super) fn complete_unreported_replicas(&mut self) {
+        let retired_services =
+            self.services.ids().filter(|job| self.services.is_retired(*job) && !self.jobs[*job].spec.commits_outputs);
+        for task in retired_services.flat_map(|job| self.jobs.tasks(job)).collect::<Vec<_>>() {
             if self.jobs.is_pending(task) {
-                self.end_unrun(task);
+                self.complete_stopped_replica(task);
             }
         }
     }
 
-    /// Ends a replica that isn't needed any more, and whose host was lost with it.
-    pub(super) fn end_lost_replica(&mut self, task: TaskId) {
-        match self.jobs[task.job].spec.commits {
-            true => self.fail_task(task, LOST_BEFORE_KEPT.to_owned(), None),
-            false => self.end_unrun(task),
+    /// Finishes a replica of a retired service after its host was lost. The replica fails if it had output files.
+    pub(super) fn finish_lost_replica(&mut self, task: TaskId) {
+        match self.jobs[task.job].spec.commits_outputs {
+            true => self.fail_task(task, OUTPUTS_LOST_REASON.to_owned(), None),
+            false => self.complete_stopped_replica(task),
         }
     }
 
-    /// Returns the reason why tasks fail that need a service which can't be kept up. None: it is no service.
-    pub(super) fn service_failure(&self, job: JobId) -> Option<String> {
-        let why = self.services.failure(job)?;
-        Some(format!("service {} failed permanently: {why}", self.jobs[job].spec.name))
+    /// Returns the failure reason for tasks that depend on a permanently failed service, or `None` if the job is not a
+    /// service.
+    pub(super) fn service_failure_reason(&self, job: JobId) -> Option<String> {
+        let reason = self.services.failure_reason(job)?;
+        Some(format!("service {} failed permanently: {reason}", self.jobs[job].spec.name))
     }
 
-    /// Shuts the gate of a job that had begun, because a service that it needs can't be kept up. What runs goes on.
-    pub(super) fn shut_begun(&mut self, job: JobId, by: TaskId) {
-        self.jobs.shut_gate(job, by);
+    /// Fails the gate and the waiting tasks of a job that has already started, because one of its services has failed
+    /// permanently. Running tasks continue.
+    pub(super) fn fail_open_gate(&mut self, job: JobId, cause: TaskId) {
+        self.jobs.fail_gate(job, cause);
         let is_waiting = |task: &TaskId| self.queue.contains(*task) || self.retries.is_delayed(*task);
-        let waiting: Vec<TaskId> = self.jobs.tasks(job).filter(is_waiting).collect();
-        waiting.iter().for_each(|task| self.queue.remove(*task));
-        self.end_shut_out(waiting, by);
+        let waiting_tasks: Vec<TaskId> = self.jobs.tasks(job).filter(is_waiting).collect();
+        waiting_tasks.iter().for_each(|task| self.queue.remove(*task));
+        self.finish_blocked_tasks(waiting_tasks, cause);
     }
 }

@@ -1,5 +1,7 @@
-//! The tail of a batch: when nothing waits and slots are idle, the slowest tasks that may run twice get a second attempt. The
-//! first completion counts, and ends the other.
+//! Speculative execution of stragglers at the end of a batch.
+//!
+//! When the queue is empty and slots are free, the slowest tasks get a second attempt if their rerun policy allows it.
+//! The first attempt to complete wins, and the other is cancelled.
 
 use std::time::Duration;
 
@@ -7,50 +9,54 @@ use titan_collections::SortedMap;
 use titan_proto::id::{JobId, TaskId};
 
 use super::Manager;
-use crate::effect::{Effect, Report};
-use crate::event::Rerun;
-use crate::worker::{Attempt, Phase};
+use crate::effect::{ManagerEffect, ManagerReport};
+use crate::event::RerunPolicy;
+use crate::worker::{AssignedAttempt, AttemptPhase};
 
 impl Manager {
-    /// Starts second attempts at stragglers in idle slots, the slowest first.
-    pub(super) fn help_stragglers(&mut self) {
-        let waits =
+    /// Starts speculative attempts in free slots, beginning with the slowest straggler.
+    pub(super) fn speculate_on_stragglers(&mut self) {
+        let is_blocked =
             !self.queue.is_empty() || self.fencing.has_holds() || self.is_stopping() || !self.admission.is_open();
-        if waits
+        if is_blocked
             || self.recovery.is_adopting()
             || self.controls.is_paused
             || !self.config.speculates
-            || self.config.has_gate()
+            || self.config.has_load_limits()
             || !self.config.start_delay.is_zero()
         {
             return;
         }
-        let mut slow = self.stragglers();
-        slow.sort_by_key(|(_, span)| std::cmp::Reverse(*span));
-        for (task, span) in slow {
+        let mut stragglers = self.stragglers();
+        stragglers.sort_by_key(|(_, elapsed)| std::cmp::Reverse(*elapsed));
+        for (task, elapsed) in stragglers {
             let Some(worker) = self.find_worker(task, 0, None) else { continue };
             let host = self.workers[&worker].host;
-            self.effects.push(Effect::Report(Report::Speculated { task, host, span }));
-            self.queue.give_back(task);
-            self.start(task, worker);
+            self.effects.push(ManagerEffect::Report(ManagerReport::SpeculationStarted { task, host, elapsed }));
+            self.queue.requeue(task);
+            self.start_attempt(task, worker);
         }
     }
 
-    /// Returns tasks that run much longer than others of their job, each with the time that it has run. Only tasks with
-    /// a single attempt on a HEALTHY worker count.
+    /// Returns the tasks that have run much longer than is typical for their job, each with its elapsed time. Only
+    /// tasks with a single attempt on a HEALTHY worker are included.
     fn stragglers(&self) -> Vec<(TaskId, Duration)> {
-        let mut limits: SortedMap<JobId, Option<Duration>> = SortedMap::new();
-        let mut limit = |job: JobId| *limits.entry(job).or_insert_with(|| self.jobs[job].pace.straggles_after());
-        let straggler = |attempt: &Attempt| {
+        let mut thresholds: SortedMap<JobId, Option<Duration>> = SortedMap::new();
+        let mut threshold_of =
+            |job: JobId| *thresholds.entry(job).or_insert_with(|| self.jobs[job].durations.straggler_threshold());
+        let as_straggler = |attempt: &AssignedAttempt| {
             let task = attempt.task;
-            let span = self.now.since(attempt.since.filter(|_| attempt.phase == Phase::Running)?);
-            let is_slow = limit(task.job).is_some_and(|limit| span > limit);
-            let is_alone = self.jobs.state(task).live().count() == 1;
-            let is_well = self.workers[&attempt.worker].is_healthy();
-            let may_race = self.jobs[task.job].spec.rerun == Rerun::Anytime && !self.services.contains(task.job);
-            let is_possible = may_race && self.jobs.may_begin(task) && self.is_served(task.job);
-            (is_slow && is_alone && is_well && is_possible).then_some((task, span))
+            let elapsed = self.now.since(attempt.started_at.filter(|_| attempt.phase == AttemptPhase::Running)?);
+            let is_slow = threshold_of(task.job).is_some_and(|threshold| elapsed > threshold);
+            let is_only_attempt = self.jobs.state(task).live_attempts().count() == 1;
+            let is_healthy = self.workers[&attempt.worker].is_healthy();
+            let allows_speculation =
+                self.jobs[task.job].spec.rerun == RerunPolicy::Anytime && !self.services.contains(task.job);
+            let may_start = allows_speculation
+                && self.jobs.are_dependencies_satisfied(task)
+                && self.are_services_available(task.job);
+            (is_slow && is_only_attempt && is_healthy && may_start).then_some((task, elapsed))
         };
-        self.workers.attempts().values().filter_map(straggler).collect()
+        self.workers.attempts().values().filter_map(as_straggler).collect()
     }
 }

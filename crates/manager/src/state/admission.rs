@@ -5,30 +5,33 @@ use std::time::Duration;
 use titan_proto::time::Timestamp;
 
 use crate::backpressure::Backpressure;
-use crate::journal::past::schedule::PastSchedule;
+use crate::journal::recovered::schedule::RecoveredSchedule;
 
-/// No task starts before `min_workers` were HEALTHY at once, sooner than `--delay` after another, or against backpressure.
+/// Decides whether any task may start.
+///
+/// No task starts until `min_workers` workers have been HEALTHY at the same time. After that, starts are subject to
+/// `--delay` and to backpressure.
 #[derive(Debug, Default)]
-pub(crate) struct Admission {
-    /// True if this manager or an earlier one had enough workers; stays true.
+pub(crate) struct AdmissionControl {
+    /// Whether this manager or a previous one has had enough workers. Once set, it stays set.
     is_open: bool,
     last_start: Option<Timestamp>,
-    /// Set while a task waits for the delay after the last start.
+    /// Set while a task is waiting for the start delay to elapse.
     delayed_until: Option<Timestamp>,
     backpressure: Backpressure,
 }
 
-impl Admission {
+impl AdmissionControl {
     pub(crate) fn new(is_open: bool) -> Self {
         Self { is_open, ..Self::default() }
     }
 
-    pub(crate) fn restore(&mut self, log: &mut PastSchedule, now: Timestamp) {
-        self.last_start = log.last_start.take().map(|(_, at)| at.min(now)).or(self.last_start);
+    pub(crate) fn restore(&mut self, schedule: &mut RecoveredSchedule, now: Timestamp) {
+        self.last_start = schedule.last_start.take().map(|(_, timestamp)| timestamp.min(now)).or(self.last_start);
     }
 
     /// Starts a round of placement.
-    pub(crate) fn review(&mut self, has_enough_workers: bool) {
+    pub(crate) fn start_round(&mut self, has_enough_workers: bool) {
         self.is_open |= has_enough_workers;
         self.delayed_until = None;
     }
@@ -37,9 +40,9 @@ impl Admission {
         self.is_open
     }
 
-    /// Returns true if the next start has to wait, and remembers until when.
-    pub(crate) fn must_wait(&mut self, delay: Duration, now: Timestamp) -> bool {
-        self.delayed_until = self.last_start.map(|last| last + delay).filter(|at| *at > now);
+    /// Returns true if the next start must wait for `delay` to elapse, and records the deadline.
+    pub(crate) fn check_start_delay(&mut self, delay: Duration, now: Timestamp) -> bool {
+        self.delayed_until = self.last_start.map(|last_start| last_start + delay).filter(|deadline| *deadline > now);
         self.delayed_until.is_some()
     }
 
@@ -47,7 +50,7 @@ impl Admission {
         self.delayed_until
     }
 
-    pub(crate) fn note_start(&mut self, now: Timestamp) {
+    pub(crate) fn record_start(&mut self, now: Timestamp) {
         self.last_start = Some(now);
     }
 

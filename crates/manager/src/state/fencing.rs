@@ -1,4 +1,5 @@
-//! Keeps a task from starting while an earlier attempt may still be running, or its previous result may still be in use.
+//! Prevents a task from starting while an earlier attempt may still be running, or while its previous result may still
+//! be in use.
 
 use std::time::Duration;
 
@@ -6,89 +7,109 @@ use titan_collections::{SortedMap, SortedSet};
 use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::time::Timestamp;
 
-use crate::config::Config;
-use crate::effect::{Effect, Report};
+use crate::config::ManagerConfig;
+use crate::effect::{ManagerEffect, ManagerReport};
 use crate::event::{HostId, WorkerId};
 
-/// Time that an agent may need beyond its lease, which begins when it has sent what its manager has heard last. The manager may have heard of
-/// that a little later, the agent looks at its clock only now and then, and it ends what it runs within 10 s.
-pub(crate) const BEYOND_LEASE: Duration = Duration::from_secs(10);
-/// Time after which a resumed batch reports what it waits for. Shorter waits aren't reported.
-const TOLD_AFTER: Duration = Duration::from_secs(10);
+/// Extra time to wait after an agent's lease has expired.
+///
+/// The margin covers the delivery delay of the agent's last message, from which the lease is measured. It also covers
+/// the agent's periodic lease check, and the 10 s within which it stops its tasks.
+pub(crate) const LEASE_GRACE_PERIOD: Duration = Duration::from_secs(10);
+/// Delay before a resumed batch reports a hold. Shorter holds are not reported.
+const HOLD_REPORT_DELAY: Duration = Duration::from_secs(10);
 
-/// Agent whose end is waited for.
+/// The agent that a hold is waiting for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Holder {
-    /// An agent that was lost.
-    Worker(WorkerId),
-    /// Any agent that an earlier manager had on that host.
-    Past(HostId),
-    /// The agent on that host, which probably still runs tasks of an earlier manager. They may run twice, so this is not a wait for
-    /// a lease: it only gives the agent time to reconnect.
-    Reconnect(HostId),
+pub(crate) enum AwaitedAgent {
+    /// An agent whose session with this manager was lost.
+    Lost(WorkerId),
+    /// Any agent that a previous manager left on this host.
+    Orphaned(HostId),
+    /// The agent on this host, which is probably still running attempts of a previous manager. These attempts may
+    /// overlap with new ones, so the hold does not wait for a lease. It only gives the agent time to reconnect.
+    Reconnecting(HostId),
 }
 
-/// Tasks that wait for the end of a lost agent.
+/// A set of tasks that must not start while a disconnected agent may be running them.
 #[derive(Debug)]
-pub(crate) struct Hold {
-    /// Host of that agent.
+pub(crate) struct TaskHold {
+    /// The agent's host.
     pub(crate) host: HostId,
-    pub(crate) until: Timestamp,
+    pub(crate) expires_at: Timestamp,
     pub(crate) tasks: SortedSet<TaskId>,
-    /// Time at which the wait is reported; None: it has been. A resumed batch reports it later, because most hosts are
-    /// there a moment after its beginning.
-    told_at: Option<Timestamp>,
+    /// When to report the hold, or `None` if no report is pending. A resumed batch delays the report, because most
+    /// hosts reconnect within moments.
+    report_at: Option<Timestamp>,
 }
 
-/// The reasons why tasks must not start. A task may have several, and is fenced until the last is gone. No hold is empty.
+/// Tracks the reasons why tasks must not start. A task is fenced until all of its reasons are removed.
+///
+/// Invariant: every hold has at least one task.
 #[derive(Debug, Default)]
 pub(crate) struct Fencing {
-    holds: SortedMap<Holder, Hold>,
-    /// Attempts that are being stopped, at tasks that may not run twice.
-    leftovers: SortedSet<(TaskId, AttemptId)>,
-    /// Tasks that had ended, and whose sink may still be using their previous result.
+    holds: SortedMap<AwaitedAgent, TaskHold>,
+    /// Attempts that are being stopped and must not overlap with a new attempt of their task.
+    stopping_attempts: SortedSet<(TaskId, AttemptId)>,
+    /// Reopened tasks whose sink may still be using the previous result.
     reopening: SortedSet<TaskId>,
-    /// Tasks that FAILED while an attempt on a lost host may have been running, with the end of that host's lease.
-    unfenced: SortedMap<TaskId, (HostId, Timestamp)>,
+    /// Tasks that FAILED while an attempt may have been running on a lost host, with the expiry time of that host's
+    /// lease.
+    failed_under_lease: SortedMap<TaskId, (HostId, Timestamp)>,
 }
 
 impl Fencing {
-    /// Keeps tasks back until the lease of an agent is over. This includes SCHEDULED tasks, which may have started unreported.
+    /// Holds tasks until an agent's lease expires. This includes SCHEDULED tasks, which may have started without a
+    /// report. Returns a report if one is due immediately.
     pub(crate) fn hold(
         &mut self,
-        holder: Holder,
+        agent: AwaitedAgent,
         host: HostId,
         tasks: SortedSet<TaskId>,
-        lease_left: Duration,
-        config: &Config,
+        remaining_lease: Duration,
+        config: &ManagerConfig,
         now: Timestamp,
-    ) -> Option<Effect> {
+    ) -> Option<ManagerEffect> {
         if tasks.is_empty() {
             return None;
         }
-        let (span, told_at) = match holder {
-            Holder::Worker(_) => (lease_left + BEYOND_LEASE, None),
-            Holder::Past(_) => (lease_left + BEYOND_LEASE + config.late_span, Some(now + TOLD_AFTER)),
-            Holder::Reconnect(_) => (config.unhealthy_after, None),
+        let (duration, report_at) = match agent {
+            AwaitedAgent::Lost(_) => (remaining_lease + LEASE_GRACE_PERIOD, None),
+            AwaitedAgent::Orphaned(_) => {
+                (remaining_lease + LEASE_GRACE_PERIOD + config.leader_overlap, Some(now + HOLD_REPORT_DELAY))
+            }
+            AwaitedAgent::Reconnecting(_) => (config.unhealthy_after, None),
         };
-        let report = Effect::Report(Report::Held { host, tasks: tasks.len() as u32, span });
-        let hold =
-            self.holds.entry(holder).or_insert_with(|| Hold { host, until: now, tasks: SortedSet::new(), told_at });
-        hold.until = hold.until.max(now + span);
+        let report = ManagerEffect::Report(ManagerReport::TasksHeld {
+            host,
+            task_count: tasks.len() as u32,
+            max_delay: duration,
+        });
+        let hold = self.holds.entry(agent).or_insert_with(|| TaskHold {
+            host,
+            expires_at: now,
+            tasks: SortedSet::new(),
+            report_at,
+        });
+        hold.expires_at = hold.expires_at.max(now + duration);
         hold.tasks.extend(tasks);
-        matches!(holder, Holder::Worker(_)).then_some(report)
+        matches!(agent, AwaitedAgent::Lost(_)).then_some(report)
     }
 
-    /// Reports the holds that have lasted long enough.
-    pub(crate) fn report_holds(&mut self, now: Timestamp, effects: &mut Vec<Effect>) {
-        for hold in self.holds.values_mut().filter(|hold| hold.told_at.is_some_and(|at| at <= now)) {
-            hold.told_at = None;
-            let tasks = hold.tasks.len() as u32;
-            effects.push(Effect::Report(Report::Held { host: hold.host, tasks, span: hold.until.since(now) }));
+    /// Reports the holds whose report delay has elapsed.
+    pub(crate) fn report_holds(&mut self, now: Timestamp, effects: &mut Vec<ManagerEffect>) {
+        for hold in self.holds.values_mut().filter(|hold| hold.report_at.is_some_and(|report_at| report_at <= now)) {
+            hold.report_at = None;
+            let task_count = hold.tasks.len() as u32;
+            effects.push(ManagerEffect::Report(ManagerReport::TasksHeld {
+                host: hold.host,
+                task_count,
+                max_delay: hold.expires_at.since(now),
+            }));
         }
     }
 
-    pub(crate) fn holds(&self) -> impl Iterator<Item = &Hold> {
+    pub(crate) fn holds(&self) -> impl Iterator<Item = &TaskHold> {
         self.holds.values()
     }
 
@@ -97,18 +118,18 @@ impl Fencing {
     }
 
     /// Returns the holds that wait for a lease and have been reported.
-    pub(crate) fn reported_leases(&self) -> impl Iterator<Item = &Hold> {
-        let leases = self.holds.iter().filter(|(holder, _)| !matches!(holder, Holder::Reconnect(_)));
-        leases.map(|(_, hold)| hold).filter(|hold| hold.told_at.is_none())
+    pub(crate) fn reported_lease_holds(&self) -> impl Iterator<Item = &TaskHold> {
+        let lease_holds = self.holds.iter().filter(|(agent, _)| !matches!(agent, AwaitedAgent::Reconnecting(_)));
+        lease_holds.map(|(_, hold)| hold).filter(|hold| hold.report_at.is_none())
     }
 
-    pub(crate) fn holders(&self, is_wanted: impl Fn(&Hold) -> bool) -> Vec<Holder> {
-        self.holds.iter().filter(|(_, hold)| is_wanted(hold)).map(|(holder, _)| *holder).collect()
+    pub(crate) fn awaited_agents(&self, predicate: impl Fn(&TaskHold) -> bool) -> Vec<AwaitedAgent> {
+        self.holds.iter().filter(|(_, hold)| predicate(hold)).map(|(agent, _)| *agent).collect()
     }
 
     /// Removes a hold and returns its tasks, which may still be fenced for other reasons.
-    pub(crate) fn release(&mut self, holder: Holder) -> Option<SortedSet<TaskId>> {
-        self.holds.remove(&holder).map(|hold| hold.tasks)
+    pub(crate) fn release(&mut self, agent: AwaitedAgent) -> Option<SortedSet<TaskId>> {
+        self.holds.remove(&agent).map(|hold| hold.tasks)
     }
 
     /// Removes all reasons why a task is fenced.
@@ -118,32 +139,32 @@ impl Fencing {
             !hold.tasks.is_empty()
         });
         self.reopening.remove(&task);
-        self.leftovers.retain(|(of, _)| *of != task);
+        self.stopping_attempts.retain(|(other_task, _)| *other_task != task);
     }
 
-    pub(crate) fn add_leftover(&mut self, task: TaskId, attempt: AttemptId) {
-        self.leftovers.insert((task, attempt));
+    pub(crate) fn add_stopping_attempt(&mut self, task: TaskId, attempt: AttemptId) {
+        self.stopping_attempts.insert((task, attempt));
     }
 
     /// Returns true if the task was waiting for this attempt.
-    pub(crate) fn remove_leftover(&mut self, task: TaskId, attempt: AttemptId) -> bool {
-        self.leftovers.remove(&(task, attempt))
+    pub(crate) fn remove_stopping_attempt(&mut self, task: TaskId, attempt: AttemptId) -> bool {
+        self.stopping_attempts.remove(&(task, attempt))
     }
 
-    /// Remembers that a FAILED task may still be running on a lost host, in case the user retries it.
-    pub(crate) fn note_unfenced(&mut self, task: TaskId, host: HostId, lease_end: Timestamp) {
-        self.unfenced.insert(task, (host, lease_end));
+    /// Records that a FAILED task may still be running on a lost host, in case the user retries it.
+    pub(crate) fn record_failed_under_lease(&mut self, task: TaskId, host: HostId, lease_end: Timestamp) {
+        self.failed_under_lease.insert(task, (host, lease_end));
     }
 
-    pub(crate) fn forget_unfenced(&mut self, host: HostId) {
-        self.unfenced.retain(|_, (of, _)| *of != host);
+    pub(crate) fn clear_failed_under_lease(&mut self, host: HostId) {
+        self.failed_under_lease.retain(|_, (other_host, _)| *other_host != host);
     }
 
-    /// Fences a task that runs again until its sink has dropped the previous result and any lease has expired.
-    pub(crate) fn start_reopening(&mut self, task: TaskId, config: &Config, now: Timestamp) {
+    /// Fences a reopened task until its sink has dropped the previous result and any lease has expired.
+    pub(crate) fn start_reopening(&mut self, task: TaskId, config: &ManagerConfig, now: Timestamp) {
         self.reopening.insert(task);
-        if let Some((host, lease_end)) = self.unfenced.remove(&task) {
-            self.hold(Holder::Past(host), host, SortedSet::from([task]), lease_end.since(now), config, now);
+        if let Some((host, lease_end)) = self.failed_under_lease.remove(&task) {
+            self.hold(AwaitedAgent::Orphaned(host), host, SortedSet::from([task]), lease_end.since(now), config, now);
         }
     }
 
@@ -156,17 +177,19 @@ impl Fencing {
         !self.reopening.is_empty()
     }
 
-    /// Returns the tasks that are fenced by something other than a hold.
+    /// Returns the tasks that are waiting for an attempt to stop or for their sink.
     pub(crate) fn stopping_or_reopening(&self) -> impl Iterator<Item = TaskId> {
-        self.leftovers.iter().map(|(task, _)| *task).chain(self.reopening.iter().copied())
+        self.stopping_attempts.iter().map(|(task, _)| *task).chain(self.reopening.iter().copied())
     }
 
-    /// Returns true if a task waits for the end of a lost agent.
+    /// Returns true if a task is in a hold.
     pub(crate) fn waits_for_agent(&self, task: TaskId) -> bool {
         self.holds().any(|hold| hold.tasks.contains(&task))
     }
 
     pub(crate) fn contains(&self, task: TaskId) -> bool {
-        self.reopening.contains(&task) || self.waits_for_agent(task) || self.leftovers.iter().any(|(of, _)| *of == task)
+        self.reopening.contains(&task)
+            || self.waits_for_agent(task)
+            || self.stopping_attempts.iter().any(|(other_task, _)| *other_task == task)
     }
 }

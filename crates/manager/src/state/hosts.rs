@@ -1,5 +1,7 @@
-//! The states of hosts. A host that is away is tried again as long as the batch runs, but the batch waits for it only for a
-//! limited time. When nobody is left to wait for, the batch ends and can be resumed.
+//! Tracks the availability of hosts.
+//!
+//! The driver retries a disconnected host for as long as the batch runs, but the batch waits for it only for a limited
+//! time. When no host is left to wait for, the batch ends and can be resumed.
 
 use std::ops::Deref;
 use std::time::Duration;
@@ -7,134 +9,145 @@ use std::time::Duration;
 use titan_collections::{SortedMap, SortedSet};
 use titan_proto::time::Timestamp;
 
-use super::workers::Workers;
-use crate::effect::Report;
+use super::workers::WorkerTable;
+use crate::effect::ManagerReport;
 use crate::event::{HostId, WorkerId};
 
-/// Time within which an agent that has ended is usually started afresh. A shorter absence isn't reported.
-const SHORT: Duration = Duration::from_secs(10);
+/// Time within which an agent that has exited is usually relaunched. A shorter absence is not reported.
+const RELAUNCH_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-/// State of a host.
+/// Whether a host is connected, and if not, whether the batch waits for it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum HostState {
-    /// An agent is being started on it, for the first time or afresh.
+pub(crate) enum HostAvailability {
+    /// The host's agent is being launched or relaunched.
     Starting,
-    /// Its agent is this worker.
+    /// The host's agent is connected as this worker.
     Up(WorkerId),
-    /// The host has been away for so long that the batch doesn't wait for it. It may still come back.
+    /// The host has been unreachable for so long that the batch no longer waits for it. It may still reconnect.
     Absent,
-    /// Given up for this batch.
+    /// The driver has given up on the host for this batch.
     Down,
 }
 
-/// A host that is away.
+/// A period during which a host is not connected.
 #[derive(Debug, Clone, Copy)]
-struct Away {
-    /// Its last sign of life, or the batch's beginning.
+struct HostAbsence {
+    /// Time of the last contact, or of the start of the batch.
     since: Timestamp,
-    /// True if a start has failed since. A start that is under way is waited for, however long it takes.
-    has_failed: bool,
+    /// Whether a launch has failed during this absence. Until one fails, the batch waits without a timeout.
+    has_failed_launch: bool,
 }
 
-/// All hosts. Each has one state, and a host that is up or down is not waited for.
+/// The state of all hosts. Invariant: a host that is up or down has no entry in `absences`.
 #[derive(Debug, Default)]
-pub(crate) struct Hosts {
-    states: SortedMap<HostId, HostState>,
-    /// Number of hosts that are up or being started.
-    expected: u64,
-    /// Hosts that have disconnected, or are waited for from the start.
-    away: SortedMap<HostId, Away>,
-    /// Hosts that are allocated when tasks wait.
+pub(crate) struct HostTable {
+    states: SortedMap<HostId, HostAvailability>,
+    /// Number of hosts that are up or starting.
+    expected_count: u64,
+    /// Hosts that have disconnected or have not connected yet.
+    absences: SortedMap<HostId, HostAbsence>,
+    /// Hosts that are allocated only when tasks are waiting.
     on_demand: SortedSet<HostId>,
-    /// The hosts that a handover drains. Those that the user drains are in the controls.
+    /// Hosts that are draining for a handover. Hosts that the user drains are tracked in the control state.
     draining: SortedSet<HostId>,
     reported_no_hosts: bool,
 }
 
-impl Hosts {
-    /// Sets the state of a host. Returns the one before.
-    pub(crate) fn set(&mut self, host: HostId, state: HostState) -> Option<HostState> {
-        let before = self.states.insert(host, state);
-        self.expected += u64::from(state.is_expected());
-        self.expected -= u64::from(before.is_some_and(HostState::is_expected));
-        if matches!(state, HostState::Up(_) | HostState::Down) {
-            self.away.remove(&host);
+impl HostTable {
+    /// Sets the state of a host and returns its previous state.
+    pub(crate) fn set(&mut self, host: HostId, state: HostAvailability) -> Option<HostAvailability> {
+        let previous = self.states.insert(host, state);
+        self.expected_count += u64::from(state.is_expected());
+        self.expected_count -= u64::from(previous.is_some_and(HostAvailability::is_expected));
+        if matches!(state, HostAvailability::Up(_) | HostAvailability::Down) {
+            self.absences.remove(&host);
         }
-        before
+        previous
     }
 
-    /// Notes that a host isn't there. The batch waits for it, but not for ever.
+    /// Records that a host is not connected. The batch waits for it until [`Self::expire`] gives up.
     pub(crate) fn wait_for(&mut self, host: HostId, since: Timestamp) {
-        self.away.insert(host, Away { since, has_failed: false });
+        self.absences.insert(host, HostAbsence { since, has_failed_launch: false });
     }
 
-    /// Adds a host that is waited for without a limit, because it may stand in a queue.
+    /// Adds an on-demand host. The batch waits for it without a timeout, because its allocation may be queued.
     pub(crate) fn add_on_demand(&mut self, host: HostId) {
         self.on_demand.insert(host);
-        self.away.remove(&host);
+        self.absences.remove(&host);
         if self.worker_on(host).is_none() {
-            self.set(host, HostState::Starting);
+            self.set(host, HostAvailability::Starting);
         }
     }
 
-    pub(crate) fn note_failed_start(&mut self, host: HostId) {
-        if let Some(away) = self.away.get_mut(&host) {
-            away.has_failed = true;
+    pub(crate) fn record_failed_launch(&mut self, host: HostId) {
+        if let Some(absence) = self.absences.get_mut(&host) {
+            absence.has_failed_launch = true;
         }
     }
 
-    /// Leaves out the time for which this process was suspended.
-    pub(crate) fn discount(&mut self, suspended: Duration, now: Timestamp) {
-        self.away.values_mut().for_each(|away| away.since = now.min(away.since + suspended));
+    /// Excludes the time for which this process was suspended from all absences.
+    pub(crate) fn discount_suspension(&mut self, suspension: Duration, now: Timestamp) {
+        self.absences.values_mut().for_each(|absence| absence.since = now.min(absence.since + suspension));
     }
 
-    /// Stops waiting for hosts that have been away for too long. Returns true if there were any.
+    /// Stops waiting for hosts that have been absent for longer than `timeout`. Returns true if there were any.
     pub(crate) fn expire(&mut self, timeout: Duration, now: Timestamp) -> bool {
-        let before = self.expected;
-        for (&host, away) in &self.away {
-            if self.states[&host] == HostState::Starting && away.has_failed && now.since(away.since) >= timeout {
-                self.states.insert(host, HostState::Absent);
-                self.expected -= 1;
+        let previous_count = self.expected_count;
+        for (&host, absence) in &self.absences {
+            if self.states[&host] == HostAvailability::Starting
+                && absence.has_failed_launch
+                && now.since(absence.since) >= timeout
+            {
+                self.states.insert(host, HostAvailability::Absent);
+                self.expected_count -= 1;
             }
         }
-        self.expected < before
+        self.expected_count < previous_count
     }
 
-    /// Reports once that no host is up, and how long the batch still waits for one.
-    pub(crate) fn report_absence(&mut self, workers: &Workers, timeout: Duration, now: Timestamp) -> Option<Report> {
-        let heard = workers.values().map(|worker| worker.last_heard);
-        let last = heard.chain(self.away.values().map(|away| away.since)).max();
-        let Some(absent) = last.filter(|_| workers.healthy() == 0).map(|last| now.since(last)) else {
+    /// Returns a report, once per outage, that no host is up and how much longer the batch will wait.
+    pub(crate) fn report_absence(
+        &mut self,
+        workers: &WorkerTable,
+        timeout: Duration,
+        now: Timestamp,
+    ) -> Option<ManagerReport> {
+        let last_seen_times = workers.values().map(|worker| worker.last_seen);
+        let last_contact = last_seen_times.chain(self.absences.values().map(|absence| absence.since)).max();
+        let Some(downtime) =
+            last_contact.filter(|_| workers.healthy_count() == 0).map(|last_contact| now.since(last_contact))
+        else {
             self.reported_no_hosts = false;
             return None;
         };
-        // Any worker that is left is UNHEALTHY.
-        let is_short = absent < SHORT && workers.is_empty();
-        let is_due = !self.reported_no_hosts && !is_short && absent < timeout;
+        // Any remaining worker is UNHEALTHY, so its absence is already long enough to report.
+        let is_brief = downtime < RELAUNCH_GRACE_PERIOD && workers.is_empty();
+        let is_due = !self.reported_no_hosts && !is_brief && downtime < timeout;
         self.reported_no_hosts |= is_due;
-        is_due.then(|| Report::NoneUp { span: timeout - absent })
+        is_due.then(|| ManagerReport::NoHostsUp { timeout: timeout - downtime })
     }
 
     pub(crate) fn worker_on(&self, host: HostId) -> Option<WorkerId> {
-        if let HostState::Up(worker) = self.states.get(&host)? { Some(*worker) } else { None }
+        if let HostAvailability::Up(worker) = self.states.get(&host)? { Some(*worker) } else { None }
     }
 
     pub(crate) fn starting(&self) -> impl Iterator<Item = HostId> {
-        self.states.iter().filter(|(_, state)| **state == HostState::Starting).map(|(host, _)| *host)
+        self.states.iter().filter(|(_, state)| **state == HostAvailability::Starting).map(|(host, _)| *host)
     }
 
     /// Returns true if a host may connect at any moment.
-    pub(crate) fn is_any_imminent(&self, now: Timestamp) -> bool {
-        let is_recent = |away: &Away| !away.has_failed && now.since(away.since) < SHORT;
-        self.starting().any(|host| self.away.get(&host).is_none_or(is_recent) && !self.on_demand.contains(&host))
+    pub(crate) fn expects_connection_soon(&self, now: Timestamp) -> bool {
+        let is_recent =
+            |absence: &HostAbsence| !absence.has_failed_launch && now.since(absence.since) < RELAUNCH_GRACE_PERIOD;
+        self.starting().any(|host| self.absences.get(&host).is_none_or(is_recent) && !self.on_demand.contains(&host))
     }
 
     pub(crate) fn has_on_demand(&self) -> bool {
         !self.on_demand.is_empty()
     }
 
-    pub(crate) fn expected(&self) -> u64 {
-        self.expected
+    pub(crate) fn expected_count(&self) -> u64 {
+        self.expected_count
     }
 
     pub(crate) fn draining(&self) -> &SortedSet<HostId> {
@@ -146,15 +159,15 @@ impl Hosts {
     }
 }
 
-impl Deref for Hosts {
-    type Target = SortedMap<HostId, HostState>;
+impl Deref for HostTable {
+    type Target = SortedMap<HostId, HostAvailability>;
 
-    fn deref(&self) -> &SortedMap<HostId, HostState> {
+    fn deref(&self) -> &SortedMap<HostId, HostAvailability> {
         &self.states
     }
 }
 
-impl HostState {
+impl HostAvailability {
     pub(crate) fn is_expected(self) -> bool {
         matches!(self, Self::Starting | Self::Up(_))
     }

@@ -1,4 +1,4 @@
-//! The parts of the manager's state. Each has private fields, and states its invariant.
+//! The components of the manager's state. Each encapsulates its data and documents its invariant.
 
 pub(crate) mod admission;
 pub(crate) mod fencing;

@@ -1,4 +1,4 @@
-//! The state that earlier managers have logged, and what is known about their attempts.
+//! The journaled state of previous managers, and the progress of adopting their attempts.
 
 use std::ops::Range;
 
@@ -6,148 +6,164 @@ use titan_collections::{SortedMap, SortedSet};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::time::Timestamp;
 
-use crate::effect::{End, TaskEnd};
+use crate::effect::{FinishReason, TaskOutcome};
 use crate::event::HostId;
-use crate::journal::Past;
-use crate::journal::past::PastTask;
-use crate::journal::past::schedule::PastSchedule;
+use crate::journal::RecoveredState;
+use crate::journal::recovered::RecoveredTask;
+use crate::journal::recovered::schedule::RecoveredSchedule;
 
-/// What the previous manager has left behind.
+/// What remains of the previous manager.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum Predecessor {
+enum PreviousManager {
     /// The batch is new.
     #[default]
     None,
-    LeftLog,
-    /// It has left a log, and its agents may be running.
-    LeftAgents,
+    /// Only its journal remains.
+    JournalOnly,
+    /// Its agents may still be running.
+    AgentsRunning,
 }
 
-/// The logged state that has not been restored yet, and the progress of adoption. Each piece is removed when it is
-/// restored, so it applies once. A host is awaited only if the previous manager left its agents running.
+/// The journaled state that has not been restored yet, and the progress of adoption.
+///
+/// Each value is removed when it is restored, so it is applied only once. Hosts are awaited only if the previous
+/// manager left its agents running.
 #[derive(Debug, Default)]
-pub(crate) struct Recovery {
-    predecessor: Predecessor,
-    tasks: SortedMap<TaskId, PastTask>,
-    superseded: SortedMap<TaskId, TaskEnd>,
-    schedule: PastSchedule,
-    /// The attempts that may be running, oldest first, of tasks that their job does not have yet.
-    logged: SortedMap<TaskId, Vec<(AttemptId, HostId)>>,
-    /// Hosts that may be running any task, because the log may lack starts.
-    uncertain: SortedSet<HostId>,
-    /// Attempts whose outcomes are in the log, although they did not finish their tasks.
-    counted: SortedSet<AttemptId>,
+pub(crate) struct RecoveryTracker {
+    previous_manager: PreviousManager,
+    tasks: SortedMap<TaskId, RecoveredTask>,
+    superseded_failures: SortedMap<TaskId, TaskOutcome>,
+    schedule: RecoveredSchedule,
+    /// Attempts that may be running, oldest first, for tasks that have not been resubmitted yet.
+    logged_attempts: SortedMap<TaskId, Vec<(AttemptId, HostId)>>,
+    /// Hosts that may be running any task, because the journal may be missing assignments.
+    uncertain_hosts: SortedSet<HostId>,
+    /// Attempts whose outcomes are already journaled, although they did not finish their tasks.
+    accounted_attempts: SortedSet<AttemptId>,
     /// Hosts whose agents are expected, and have not reported yet.
-    unreported: SortedSet<HostId>,
-    /// Set during the adoption phase: when the remaining hosts count as unresponsive.
-    deadline: Option<Timestamp>,
+    awaited_hosts: SortedSet<HostId>,
+    /// Set during the adoption phase. After this time, the remaining hosts count as unresponsive.
+    adoption_deadline: Option<Timestamp>,
 }
 
-impl Recovery {
-    pub(crate) fn new(past: Past, follows: bool) -> Self {
-        let Past { tasks, superseded, .. } = past;
-        let mut recovery = Self { predecessor: Predecessor::LeftLog, tasks, superseded, ..Self::default() };
+impl RecoveryTracker {
+    pub(crate) fn new(recovered: RecoveredState, is_follower: bool) -> Self {
+        let RecoveredState { tasks, superseded_failures, .. } = recovered;
+        let mut recovery =
+            Self { previous_manager: PreviousManager::JournalOnly, tasks, superseded_failures, ..Self::default() };
         // A follower schedules nothing.
-        if follows {
+        if is_follower {
             return recovery;
         }
-        if past.may_have_agents && past.previous_end.is_none_or(|end| end == End::NoWorkers) {
-            recovery.predecessor = Predecessor::LeftAgents;
+        if recovered.may_have_agents
+            && recovered.previous_finish_reason.is_none_or(|reason| reason == FinishReason::NoWorkers)
+        {
+            recovery.previous_manager = PreviousManager::AgentsRunning;
         }
-        for (attempt, (task, host)) in past.given {
+        for (attempt, (task, host)) in recovered.assigned_attempts {
             recovery.expect_attempt(task, attempt, host);
         }
-        let hosts = (0..past.hosts.len() as u32).map(HostId);
-        let uncertain = hosts.filter(|host| past.may_lack && !past.controls.down.contains(host)).collect();
-        Self { schedule: past.schedule, uncertain, counted: past.noted, ..recovery }
+        let hosts = (0..recovered.hosts.len() as u32).map(HostId);
+        let uncertain_hosts = hosts
+            .filter(|host| recovered.may_have_unlogged_starts && !recovered.controls.down_hosts.contains(host))
+            .collect();
+        Self {
+            schedule: recovered.schedule,
+            uncertain_hosts,
+            accounted_attempts: recovered.accounted_attempts,
+            ..recovery
+        }
     }
 
     pub(crate) fn is_resumed(&self) -> bool {
-        self.predecessor != Predecessor::None
+        self.previous_manager != PreviousManager::None
     }
 
-    /// Returns the logged scheduling state, from which each part takes its own. Another machine's clock may be ahead, which
-    /// must not lengthen a wait, so a part limits each logged time to the current one.
-    pub(crate) fn schedule(&mut self) -> &mut PastSchedule {
+    /// Returns the journaled scheduling state, from which each component takes its own values.
+    ///
+    /// Callers must clamp journaled timestamps to the current time. The previous manager's clock may have been ahead,
+    /// which must not lengthen a delay.
+    pub(crate) fn schedule_mut(&mut self) -> &mut RecoveredSchedule {
         &mut self.schedule
     }
 
-    /// Returns true if tasks that are still to be submitted may have a past, or may be running.
+    /// Returns true if tasks that have not been resubmitted yet may have journaled state or running attempts.
     pub(crate) fn expects_tasks(&self) -> bool {
-        !self.tasks.is_empty() || !self.logged.is_empty() || !self.uncertain.is_empty()
+        !self.tasks.is_empty() || !self.logged_attempts.is_empty() || !self.uncertain_hosts.is_empty()
     }
 
-    pub(crate) fn take_tasks(&mut self, tasks: Range<TaskId>) -> Vec<(TaskId, PastTask)> {
+    pub(crate) fn take_tasks(&mut self, tasks: Range<TaskId>) -> Vec<(TaskId, RecoveredTask)> {
         self.tasks.extract(tasks, |_, _| true)
     }
 
-    pub(crate) fn take_superseded(&mut self, task: TaskId) -> Option<TaskEnd> {
-        self.superseded.remove(&task)
+    pub(crate) fn take_superseded(&mut self, task: TaskId) -> Option<TaskOutcome> {
+        self.superseded_failures.remove(&task)
     }
 
     pub(crate) fn take_attempts(&mut self, tasks: Range<TaskId>) -> Vec<(TaskId, Vec<(AttemptId, HostId)>)> {
-        self.logged.extract(tasks, |_, _| true)
+        self.logged_attempts.extract(tasks, |_, _| true)
     }
 
-    /// Notes an attempt that may still be running when its job gets the task.
+    /// Records an attempt that may still be running when its task is resubmitted.
     pub(crate) fn expect_attempt(&mut self, task: TaskId, attempt: AttemptId, host: HostId) {
-        self.logged.entry(task).or_default().push((attempt, host));
+        self.logged_attempts.entry(task).or_default().push((attempt, host));
     }
 
-    /// Returns the replicas with a logged attempt from before the latest change of their service.
+    /// Returns the replicas that have a journaled attempt from before the latest change of their service.
     pub(crate) fn outdated_replicas(&self, job: JobId) -> SortedSet<TaskId> {
-        let last = self.schedule.services.get(&job).and_then(|service| service.update.last_before_change);
-        let of_job = self.logged.range(TaskId { job, index: 0 }..=TaskId { job, index: u32::MAX });
-        let started = of_job.filter(|(_, attempts)| attempts.iter().any(|(attempt, _)| Some(*attempt) <= last));
-        started.map(|(task, _)| *task).collect()
+        let last_old_attempt = self.schedule.services.get(&job).and_then(|service| service.update.last_before_change);
+        let job_tasks = self.logged_attempts.range(TaskId { job, index: 0 }..=TaskId { job, index: u32::MAX });
+        let outdated_tasks =
+            job_tasks.filter(|(_, attempts)| attempts.iter().any(|(attempt, _)| Some(*attempt) <= last_old_attempt));
+        outdated_tasks.map(|(task, _)| *task).collect()
     }
 
     pub(crate) fn uncertain_hosts(&self) -> &SortedSet<HostId> {
-        &self.uncertain
+        &self.uncertain_hosts
     }
 
-    pub(crate) fn has_counted(&self, attempt: AttemptId) -> bool {
-        self.counted.contains(&attempt)
+    pub(crate) fn is_accounted_for(&self, attempt: AttemptId) -> bool {
+        self.accounted_attempts.contains(&attempt)
     }
 
     /// Expects a report from a host that is being connected.
     pub(crate) fn expect_host(&mut self, host: HostId) {
-        self.unreported.extend((self.predecessor == Predecessor::LeftAgents).then_some(host));
+        self.awaited_hosts.extend((self.previous_manager == PreviousManager::AgentsRunning).then_some(host));
     }
 
     pub(crate) fn stop_awaiting(&mut self, host: HostId) {
-        self.unreported.remove(&host);
+        self.awaited_hosts.remove(&host);
     }
 
     pub(crate) fn awaits(&self, host: HostId) -> bool {
-        self.unreported.contains(&host)
+        self.awaited_hosts.contains(&host)
     }
 
-    /// Expects no more reports, so that the held tasks can be cancelled.
-    pub(crate) fn give_up(&mut self) {
-        self.unreported.clear();
+    /// Stops waiting for all hosts, so that the held tasks can be cancelled.
+    pub(crate) fn stop_awaiting_all(&mut self) {
+        self.awaited_hosts.clear();
     }
 
-    /// Forgets what the log says about a host, because what runs there is known.
+    /// Discards the journaled attempts of a host, because its actual state is now known.
     pub(crate) fn forget_host(&mut self, host: HostId) {
-        self.uncertain.remove(&host);
-        self.logged.retain(|_, attempts| {
-            attempts.retain(|(_, other)| *other != host);
+        self.uncertain_hosts.remove(&host);
+        self.logged_attempts.retain(|_, attempts| {
+            attempts.retain(|(_, other_host)| *other_host != host);
             !attempts.is_empty()
         });
     }
 
     pub(crate) fn start_adoption(&mut self, deadline: Timestamp) {
-        self.deadline = (self.predecessor == Predecessor::LeftAgents).then_some(deadline);
+        self.adoption_deadline = (self.previous_manager == PreviousManager::AgentsRunning).then_some(deadline);
     }
 
-    /// Returns true until all awaited tasks are adopted, and the outcomes that their agents had kept have counted.
+    /// Returns true until all awaited tasks are adopted and the outcomes that their agents had buffered are processed.
     pub(crate) fn is_adopting(&self) -> bool {
-        self.deadline.is_some()
+        self.adoption_deadline.is_some()
     }
 
     /// Ends the adoption phase if it is complete or has timed out, and returns true if so.
     pub(crate) fn finish_adoption(&mut self, is_complete: bool, now: Timestamp) -> bool {
-        self.deadline.take_if(|deadline| is_complete || now >= *deadline).is_some()
+        self.adoption_deadline.take_if(|deadline| is_complete || now >= *deadline).is_some()
     }
 }

@@ -1,124 +1,129 @@
-//! The retry state of tasks. A task that waits for its retry holds no slot, and keeps no other task waiting.
+//! The retry state of tasks. A task that is waiting for its retry occupies no slot and blocks no other task.
 
 use std::time::Duration;
 
 use titan_collections::{SortedMap, SortedSet};
 use titan_proto::id::TaskId;
-use titan_proto::message::Work;
+use titan_proto::message::JobPayload;
 use titan_proto::time::Timestamp;
 
-use super::jobs::{Jobs, Task};
+use super::jobs::{JobTable, Task};
 use crate::event::{HostId, JobSpec};
-use crate::journal::past::schedule::PastSchedule;
-use crate::saved::{Saved, SavedRetries, Tried};
+use crate::journal::recovered::schedule::RecoveredSchedule;
+use crate::saved_state::{AttemptInfo, SavedRetries, SavedState};
 
-/// Wait after a task that couldn't be started. A moment later it may start: a process table isn't full any more, or a disk comes back.
-const WAIT_AFTER_NO_START: Duration = Duration::from_secs(1);
-/// Longest wait between two tries, unless the first wait is longer. Each wait is twice as long as the one before, up to this.
-const LONGEST_WAIT: Duration = Duration::from_secs(300);
-/// Number of times that the inputs of a task have to move before that counts as its failure.
-pub(crate) const MAX_MOVES: u32 = 10;
-/// Number of times that a task may be cut off by the end of its worker.
-const MOST_CUTS: u32 = 2;
+/// Default retry delay for a task whose process could not be started. The cause is often transient, such as a full
+/// process table or an unavailable disk.
+const SPAWN_FAILURE_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Upper limit of the exponential backoff, unless the initial delay is longer.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
+/// Number of times that a task's inputs may change before this counts as a failure of the task.
+pub(crate) const MAX_INPUT_CHANGES: u32 = 10;
+/// Number of times that an expiring allocation may kill a task before the task fails.
+const MAX_ALLOCATION_EXPIRIES: u32 = 2;
 
-/// Returns how long a task waits for its retry after this many failures.
-pub(crate) fn retry_wait(spec: &JobSpec, failures: u32, had_process: bool) -> Duration {
-    let has_run = had_process || !matches!(spec.work, Work::Command(_));
-    let first = spec.retry_wait.unwrap_or(if has_run { Duration::ZERO } else { WAIT_AFTER_NO_START });
-    first.saturating_mul(2_u32.saturating_pow(failures.saturating_sub(1))).min(LONGEST_WAIT.max(first))
+/// Returns the delay before a task is retried after this number of failures.
+pub(crate) fn retry_delay(spec: &JobSpec, failures: u32, had_process: bool) -> Duration {
+    let has_run = had_process || !matches!(spec.work, JobPayload::Command(_));
+    let initial_delay = spec.retry_delay.unwrap_or(if has_run { Duration::ZERO } else { SPAWN_FAILURE_RETRY_DELAY });
+    initial_delay
+        .saturating_mul(2_u32.saturating_pow(failures.saturating_sub(1)))
+        .min(MAX_RETRY_DELAY.max(initial_delay))
 }
 
-/// What the earlier attempts of a task mean for its next one.
+/// How a task's earlier attempts constrain its next one.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct RetryState {
-    /// Host on which it failed or was lost last. It goes to another host if there is one.
-    avoid: Option<HostId>,
-    /// Time before which it isn't tried again.
-    retried_at: Option<Timestamp>,
+    /// Host on which the task last failed or was lost. Other hosts are preferred for the retry.
+    avoided_host: Option<HostId>,
+    /// Earliest time of the retry.
+    retry_at: Option<Timestamp>,
     /// The last attempt that failed.
-    last_failed: Option<Tried>,
-    /// Hosts that lack what it needs, each with the reason that it gave. The task never goes there again.
-    lacks: SortedMap<HostId, String>,
-    /// Number of times that its inputs had moved when an attempt was about to begin.
-    moves: u32,
-    /// Number of times that it ran when the time of a lent worker was over.
-    cuts: u32,
+    last_failure: Option<AttemptInfo>,
+    /// Hosts that cannot run the task, each with the reason that it reported. Exclusions are permanent.
+    excluded_hosts: SortedMap<HostId, String>,
+    /// Number of times that the task's inputs had changed when an attempt was about to start.
+    input_changes: u32,
+    /// Number of times that the task was running when its worker's allocation expired.
+    allocation_expiries: u32,
 }
 
-/// The retry state of the unfinished tasks that have any. A delayed task is filed under the time in its state.
+/// The retry state of unfinished tasks. Invariant: a task in `delayed` is keyed by its `retry_at` time.
 #[derive(Debug, Default)]
-pub(crate) struct Retries {
+pub(crate) struct RetryTracker {
     states: SortedMap<TaskId, RetryState>,
     delayed: SortedSet<(Timestamp, TaskId)>,
 }
 
-impl Retries {
-    /// Records a failure of the task itself. Its retry avoids this host.
-    pub(crate) fn note_failure(&mut self, tried: Tried, retried_at: Option<Timestamp>) {
-        let state = self.state_mut(tried.task);
-        state.avoid = Some(tried.host);
-        state.last_failed = Some(tried);
-        state.retried_at = retried_at;
+impl RetryTracker {
+    /// Records a failure that the task caused. The retry avoids the attempt's host.
+    pub(crate) fn record_failure(&mut self, attempt: AttemptInfo, retry_at: Option<Timestamp>) {
+        let state = self.state_mut(attempt.task);
+        state.avoided_host = Some(attempt.host);
+        state.last_failure = Some(attempt);
+        state.retry_at = retry_at;
     }
 
-    /// Records a failure of the host. With a reason, the task never goes there again.
-    pub(crate) fn note_host_failure(&mut self, tried: Tried, reason: Option<&str>) {
-        let state = self.state_mut(tried.task);
-        state.last_failed = Some(tried);
-        state.lacks.extend(reason.map(|reason| (tried.host, reason.to_owned())));
+    /// Records a failure that the host caused. If `reason` is set, the host is excluded for this task.
+    pub(crate) fn record_host_failure(&mut self, attempt: AttemptInfo, reason: Option<&str>) {
+        let state = self.state_mut(attempt.task);
+        state.last_failure = Some(attempt);
+        state.excluded_hosts.extend(reason.map(|reason| (attempt.host, reason.to_owned())));
     }
 
-    /// Records that a task turns out to be running on a host.
-    pub(crate) fn note_adopted(&mut self, task: TaskId, host: HostId) {
+    /// Records that an attempt of the task was adopted on a host, which clears that host's exclusion and any retry
+    /// delay.
+    pub(crate) fn record_adoption(&mut self, task: TaskId, host: HostId) {
         if let Some(state) = self.states.get_mut(&task) {
-            state.lacks.remove(&host);
-            state.retried_at = None;
+            state.excluded_hosts.remove(&host);
+            state.retry_at = None;
         }
     }
 
-    /// Counts that the inputs of a task had moved. Returns true if they are listed again. The number is bounded, so
-    /// that a task doesn't wait for ever when somebody writes there all the time.
-    pub(crate) fn count_move(&mut self, task: TaskId) -> bool {
+    /// Records that a task's inputs changed. Returns true if they should be listed again. The limit keeps a task from
+    /// retrying forever while its inputs are being written continuously.
+    pub(crate) fn record_input_change(&mut self, task: TaskId) -> bool {
         let state = self.state_mut(task);
-        state.moves += 1;
-        state.moves < MAX_MOVES
+        state.input_changes += 1;
+        state.input_changes < MAX_INPUT_CHANGES
     }
 
-    /// Counts that the end of an allocation has cut a task off. Returns true if that would happen again and again.
-    pub(crate) fn count_cut(&mut self, task: TaskId) -> bool {
+    /// Records that an expiring allocation killed a task. Returns true if the limit is reached, so that the task should
+    /// fail.
+    pub(crate) fn record_allocation_expiry(&mut self, task: TaskId) -> bool {
         let state = self.state_mut(task);
-        state.cuts += 1;
-        state.cuts >= MOST_CUTS
+        state.allocation_expiries += 1;
+        state.allocation_expiries >= MAX_ALLOCATION_EXPIRIES
     }
 
-    pub(crate) fn avoid(&mut self, task: TaskId, host: HostId) {
-        self.state_mut(task).avoid = Some(host);
+    pub(crate) fn avoid_host(&mut self, task: TaskId, host: HostId) {
+        self.state_mut(task).avoided_host = Some(host);
     }
 
     pub(crate) fn avoided_host(&self, task: TaskId) -> Option<HostId> {
-        self.states.get(&task)?.avoid
+        self.states.get(&task)?.avoided_host
     }
 
     /// Returns the hosts that cannot run a task, each with the reason.
     pub(crate) fn excluded_hosts(&self, task: TaskId) -> Option<&SortedMap<HostId, String>> {
-        self.states.get(&task).map(|state| &state.lacks)
+        self.states.get(&task).map(|state| &state.excluded_hosts)
     }
 
     pub(crate) fn contains(&self, task: TaskId) -> bool {
         self.states.contains_key(&task)
     }
 
-    /// Forgets a task that is not delayed. Returns its last failed attempt.
-    pub(crate) fn remove(&mut self, task: TaskId) -> Option<Tried> {
-        self.states.remove(&task)?.last_failed
+    /// Removes the state of a task, which must not be delayed. Returns its last failed attempt.
+    pub(crate) fn remove(&mut self, task: TaskId) -> Option<AttemptInfo> {
+        self.states.remove(&task)?.last_failure
     }
 
-    /// Delays a task if it has to wait for its retry, and returns true if so.
-    pub(crate) fn delay(&mut self, task: TaskId) -> bool {
+    /// Delays a task if it has a retry time. Returns true in that case.
+    pub(crate) fn try_delay(&mut self, task: TaskId) -> bool {
         self.delay_key(task).map(|key| self.delayed.insert(key)).is_some()
     }
 
-    pub(crate) fn undelay(&mut self, task: TaskId) {
+    pub(crate) fn cancel_delay(&mut self, task: TaskId) {
         if let Some(key) = self.delay_key(task) {
             self.delayed.remove(&key);
         }
@@ -128,16 +133,16 @@ impl Retries {
         self.delay_key(task).is_some_and(|key| self.delayed.contains(&key))
     }
 
-    /// Returns the delayed tasks, each after the time of its retry, earliest first.
+    /// Returns the delayed tasks with their retry times, earliest first.
     pub(crate) fn delayed(&self) -> &SortedSet<(Timestamp, TaskId)> {
         &self.delayed
     }
 
-    /// Takes a task that has waited long enough.
+    /// Removes and returns a task whose retry is due.
     pub(crate) fn pop_due(&mut self, now: Timestamp) -> Option<TaskId> {
-        let &(_, task) = self.delayed.first().filter(|(at, _)| *at <= now)?;
+        let &(_, task) = self.delayed.first().filter(|(retry_at, _)| *retry_at <= now)?;
         self.delayed.pop_first();
-        self.state_mut(task).retried_at = None;
+        self.state_mut(task).retry_at = None;
         Some(task)
     }
 
@@ -145,32 +150,56 @@ impl Retries {
         std::mem::take(&mut self.delayed).into_iter().map(|(_, task)| task)
     }
 
-    /// Returns the counters and the retry wait of a task, for the log.
-    pub(crate) fn saved(&self, task: TaskId, jobs: &Jobs, now: Timestamp) -> Saved {
-        let Task { tried, failures, losses, .. } = jobs[task];
-        let RetryState { avoid, retried_at, last_failed, moves, cuts, lacks: _ } =
+    /// Returns a task's counters and remaining retry delay, for the journal.
+    pub(crate) fn saved_state(&self, task: TaskId, jobs: &JobTable, now: Timestamp) -> SavedState {
+        let Task { attempt_count, failures, losses, .. } = jobs[task];
+        let RetryState { avoided_host, retry_at, last_failure, input_changes, allocation_expiries, excluded_hosts: _ } =
             *self.states.get(&task).unwrap_or(&RetryState::default());
-        let finished_attempts = tried.saturating_sub(jobs.state(task).live().count() as u32);
-        let wait = retried_at.map_or(Duration::ZERO, |at| at.since(now));
-        let state = SavedRetries { finished_attempts, failures, losses, moves, cuts, avoid, last_failed, wait };
-        Saved::Retries { task, state: Box::new(state) }
+        let finished_attempts = attempt_count.saturating_sub(jobs.state(task).live_attempts().count() as u32);
+        let remaining_delay = retry_at.map_or(Duration::ZERO, |retry_at| retry_at.since(now));
+        let state = SavedRetries {
+            finished_attempts,
+            failures,
+            losses,
+            input_changes,
+            allocation_expiries,
+            avoided_host,
+            last_failure,
+            remaining_delay,
+        };
+        SavedState::Retries { task, state: Box::new(state) }
     }
 
-    /// Restores what [`Retries::saved`] has returned, and the hosts that cannot run the task.
-    pub(crate) fn restore(&mut self, task: TaskId, jobs: &mut Jobs, log: &mut PastSchedule, now: Timestamp) {
-        let Some((saved, at)) = log.retries.remove(&task) else { return };
-        let lacks = log.hosts.excluded_by_task.remove(&task).unwrap_or_default();
-        let SavedRetries { losses, moves, cuts, avoid, last_failed, wait, .. } = saved;
-        let retried_at = Some(at.min(now) + wait).filter(|at| *at > now);
+    /// Restores the state from [`RetryTracker::saved_state`], along with the task's excluded hosts.
+    pub(crate) fn restore(
+        &mut self,
+        task: TaskId,
+        jobs: &mut JobTable,
+        schedule: &mut RecoveredSchedule,
+        now: Timestamp,
+    ) {
+        let Some((saved, saved_at)) = schedule.retries.remove(&task) else { return };
+        let excluded_hosts = schedule.hosts.excluded_by_task.remove(&task).unwrap_or_default();
+        let SavedRetries {
+            losses,
+            input_changes,
+            allocation_expiries,
+            avoided_host,
+            last_failure,
+            remaining_delay,
+            ..
+        } = saved;
+        let retry_at = Some(saved_at.min(now) + remaining_delay).filter(|retry_at| *retry_at > now);
         jobs[task].losses = losses;
-        let state = RetryState { avoid, retried_at, last_failed, lacks, moves, cuts };
+        let state =
+            RetryState { avoided_host, retry_at, last_failure, excluded_hosts, input_changes, allocation_expiries };
         if state != RetryState::default() {
             self.states.insert(task, state);
         }
     }
 
     fn delay_key(&self, task: TaskId) -> Option<(Timestamp, TaskId)> {
-        Some((self.states.get(&task)?.retried_at?, task))
+        Some((self.states.get(&task)?.retry_at?, task))
     }
 
     fn state_mut(&mut self, task: TaskId) -> &mut RetryState {

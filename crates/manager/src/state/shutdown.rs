@@ -1,89 +1,97 @@
-//! Whether the batch is stopping, why, and with which verdict it ends.
+//! Tracks whether the batch is stopping, why, and how it finished.
 
-use crate::config::{Config, Halt, HaltWhy};
-use crate::effect::{End, Verdict};
-use crate::status::Counts;
+use crate::config::{HaltCondition, HaltPolicy, ManagerConfig};
+use crate::effect::{BatchCompletion, FinishReason};
+use crate::status::TaskCounts;
 
-/// Least number of ended tasks for which a percentage of them counts.
-const FEWEST_FOR_PERCENT: u64 = 3;
+/// Minimum number of finished tasks before a failure percentage can trigger a halt.
+const MIN_TASKS_FOR_PERCENTAGE: u64 = 3;
 
-/// Reason why no more tasks start.
+/// Why no more tasks start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Stop {
+pub(crate) enum StopReason {
     Cancelled,
     /// The halt policy has triggered.
-    Halted(Halt),
+    Halted(HaltPolicy),
     /// Results cannot be stored.
     StorageFailed,
-    /// No host can do what is left.
-    Unable,
+    /// No host can run the remaining tasks.
+    NoSuitableHost,
 }
 
-/// The way to the end of a batch. A batch that is stopping never runs again, and it has one verdict.
+/// The progress of a batch's shutdown. A batch that is stopping never continues under this manager, and it finishes
+/// only once.
 #[derive(Debug, Default)]
-pub(crate) struct Shutdown {
-    reason: Option<Stop>,
-    /// End of the manager that this one follows.
-    followed: Option<End>,
-    verdict: Option<Verdict>,
+pub(crate) struct ShutdownState {
+    reason: Option<StopReason>,
+    /// Why the leader finished, if this manager is a follower.
+    leader_finish_reason: Option<FinishReason>,
+    completion: Option<BatchCompletion>,
 }
 
-impl Shutdown {
-    pub(crate) fn stop(&mut self, reason: Stop) {
+impl ShutdownState {
+    pub(crate) fn stop(&mut self, reason: StopReason) {
         self.reason = Some(reason);
     }
 
-    pub(crate) fn reason(&self) -> Option<Stop> {
+    pub(crate) fn reason(&self) -> Option<StopReason> {
         self.reason
     }
 
     /// Returns true if the batch stops for a reason that does not apply when it is resumed.
     pub(crate) fn is_interrupted(&self) -> bool {
-        self.reason.is_some_and(|stop| !matches!(stop, Stop::Halted(_)))
+        self.reason.is_some_and(|reason| !matches!(reason, StopReason::Halted(_)))
     }
 
-    pub(crate) fn follow(&mut self, end: End) {
-        self.followed = Some(end);
+    pub(crate) fn record_leader_finish(&mut self, reason: FinishReason) {
+        self.leader_finish_reason = Some(reason);
     }
 
-    pub(crate) fn followed(&self) -> Option<End> {
-        self.followed
+    pub(crate) fn leader_finish_reason(&self) -> Option<FinishReason> {
+        self.leader_finish_reason
     }
 
-    /// Returns how the batch ends if all of its tasks have finished.
-    pub(crate) fn end(&self, config: &Config, counts: Counts) -> End {
-        let halted = config.halt.filter(|halt| config.follows && is_due(halt.why, counts.completed, counts.failed));
-        self.followed.unwrap_or(match self.reason.or(halted.map(Stop::Halted)) {
-            None => End::Done,
-            Some(Stop::Cancelled) => End::Cancelled,
-            Some(Stop::Unable) => End::NoWorkers,
-            Some(Stop::StorageFailed) => End::Halted(false),
-            Some(Stop::Halted(Halt { why, .. })) => End::Halted(match why {
-                HaltWhy::Completed(_) => true,
-                HaltWhy::Ended(_) => counts.failed == 0,
-                HaltWhy::Failed(_) | HaltWhy::FailedPercent(_) => false,
+    /// Returns the reason to report once all tasks have finished.
+    pub(crate) fn finish_reason(&self, config: &ManagerConfig, counts: TaskCounts) -> FinishReason {
+        let triggered_halt = config
+            .halt
+            .filter(|halt| config.is_follower && is_halt_triggered(halt.condition, counts.completed, counts.failed));
+        self.leader_finish_reason.unwrap_or(match self.reason.or(triggered_halt.map(StopReason::Halted)) {
+            None => FinishReason::Done,
+            Some(StopReason::Cancelled) => FinishReason::Cancelled,
+            Some(StopReason::NoSuitableHost) => FinishReason::NoWorkers,
+            Some(StopReason::StorageFailed) => FinishReason::Halted(false),
+            Some(StopReason::Halted(HaltPolicy { condition, .. })) => FinishReason::Halted(match condition {
+                HaltCondition::Completed(_) => true,
+                HaltCondition::Ended(_) => counts.failed == 0,
+                HaltCondition::Failed(_) | HaltCondition::FailedPercent(_) => false,
             }),
         })
     }
 
-    pub(crate) fn finish(&mut self, end: End, Counts { completed, failed, cancelled, .. }: Counts) -> Verdict {
-        *self.verdict.insert(Verdict { end, completed, failed, cancelled })
+    pub(crate) fn finish(
+        &mut self,
+        reason: FinishReason,
+        TaskCounts { completed, failed, cancelled, .. }: TaskCounts,
+    ) -> BatchCompletion {
+        *self.completion.insert(BatchCompletion { reason, completed, failed, cancelled })
     }
 
-    pub(crate) fn verdict(&self) -> Option<Verdict> {
-        self.verdict
+    pub(crate) fn completion(&self) -> Option<BatchCompletion> {
+        self.completion
     }
 }
 
-/// Returns true if the condition of a halt is met. Tasks that were CANCELLED because of others don't count, because nothing was tried.
-pub(crate) fn is_due(why: HaltWhy, completed: u64, failed: u64) -> bool {
-    let ended = completed + failed;
-    match why {
-        HaltWhy::Failed(least) => failed >= least,
-        HaltWhy::Completed(least) => completed >= least,
-        HaltWhy::Ended(least) => ended >= least,
-        HaltWhy::FailedPercent(percent) => {
-            ended >= FEWEST_FOR_PERCENT && failed > 0 && failed * 100 >= ended * u64::from(percent)
+/// Returns true if a halt condition is met. Tasks that were CANCELLED because of a dependency do not count, because
+/// they never ran.
+pub(crate) fn is_halt_triggered(condition: HaltCondition, completed: u64, failed: u64) -> bool {
+    let finished = completed + failed;
+    match condition {
+        HaltCondition::Failed(threshold) => failed >= threshold,
+        HaltCondition::Completed(threshold) => completed >= threshold,
+        HaltCondition::Ended(threshold) => finished >= threshold,
+        HaltCondition::FailedPercent(percent) => {
+            finished >= MIN_TASKS_FOR_PERCENTAGE && failed > 0 && failed * 100 >= finished * u64::from(percent)
         }
     }
 }

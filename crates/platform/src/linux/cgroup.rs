@@ -1,6 +1,10 @@
-//! Memory limits that the kernel enforces: a cgroup (version 2) for each task that asked for memory, where this user may make them. That
-//! is possible in a cgroup that was delegated and holds the agent alone; the user's systemd makes one when it is asked. The cgroups' names
-//! begin with titan's and the agent's own, so that the watcher can clean up after an agent that was killed.
+//! Enforces task memory limits with cgroup v2.
+//!
+//! Each task that requests memory gets its own cgroup. This requires a parent cgroup that is delegated to the user and
+//! contains only the agent. If the agent does not run in one, it requests one from systemd.
+//!
+//! All cgroup names start with `titan-` and the agent's ID, so that the watcher (the agent's parent process) can remove
+//! them if the agent is killed.
 
 use std::fs::{self, File};
 use std::io;
@@ -12,225 +16,245 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, getpid, getppid, getuid};
 
 use super::tree;
-use crate::Exhausted;
+use crate::OomScope;
 
-/// Longest time for systemd to make a scope and to move the agent there.
-const SCOPE_SPAN: Duration = Duration::from_secs(5);
-/// Time between two looks whether the agent was moved, or whether the processes of a cgroup are gone.
-const LOOK_SPAN: Duration = Duration::from_millis(10);
-/// Longest time for killed processes to leave their cgroup.
-const LEAVE_SPAN: Duration = Duration::from_secs(2);
+/// Maximum time for systemd to create a scope and move the agent into it.
+const SCOPE_START_TIMEOUT: Duration = Duration::from_secs(5);
+/// Polling interval while waiting for a scope to become active or for a cgroup to become empty.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Maximum time to wait for killed processes to exit when removing their cgroup.
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A cgroup that is divided among tasks.
+/// A cgroup in which the agent can create a child cgroup for each task.
 #[derive(Debug)]
-pub struct Cgroups {
+pub struct DelegatedCgroup {
     base: PathBuf,
-    word: String,
+    agent_id: String,
 }
 
-impl Cgroups {
-    /// Finds such a cgroup, or has one made, and moves the agent to a leaf of it. None: this user may not limit memory.
-    pub fn find(word: &str) -> Option<Self> {
-        let root = mount()?;
-        if !has_memory(&root.join("cgroup.controllers")) {
+impl DelegatedCgroup {
+    /// Takes over the agent's current cgroup, or else a new systemd scope, and moves the agent into a leaf cgroup below
+    /// it.
+    ///
+    /// Returns `None` if this user cannot set memory limits.
+    pub fn acquire(agent_id: &str) -> Option<Self> {
+        let root = v2_mount_point()?;
+        if !has_memory_controller(&root.join("cgroup.controllers")) {
             return None;
         }
-        let here = |base| Self { base, word: word.to_owned() };
-        let divided = |base: PathBuf| Some(here(base)).filter(|cgroups| cgroups.divide().is_ok());
-        divided(own(&root)?).or_else(|| {
-            ask_for_scope(word)?;
-            divided(own(&root)?)
+        let with_base = |base| Self { base, agent_id: agent_id.to_owned() };
+        let try_base = |base: PathBuf| Some(with_base(base)).filter(|cgroup| cgroup.enable_memory_controller().is_ok());
+        try_base(current_cgroup(&root)?).or_else(|| {
+            request_systemd_scope(agent_id)?;
+            try_base(current_cgroup(&root)?)
         })
     }
 
-    /// Hands the memory controller on to the cgroups below. Only leaves may hold processes then, so the agent goes to one.
-    fn divide(&self) -> io::Result<()> {
-        let leaf = self.named("agent");
+    /// Enables the memory controller for child cgroups.
+    ///
+    /// A cgroup that enables controllers for its children cannot contain processes, so the agent first moves into a
+    /// leaf.
+    fn enable_memory_controller(&self) -> io::Result<()> {
+        let leaf = self.child_path("agent");
         fs::create_dir(&leaf)?;
-        let handed_on =
-            self.move_to(&leaf).and_then(|()| fs::write(self.base.join("cgroup.subtree_control"), "+memory"));
-        if handed_on.is_err() {
-            let _ = leave(&self.base, &leaf);
+        let result =
+            self.move_processes_to(&leaf).and_then(|()| fs::write(self.base.join("cgroup.subtree_control"), "+memory"));
+        if result.is_err() {
+            let _ = remove_leaf(&self.base, &leaf);
         }
-        handed_on
+        result
     }
 
-    fn move_to(&self, leaf: &Path) -> io::Result<()> {
-        // The root of all cgroups may hold processes beside its children.
+    /// Moves all processes of the base cgroup into `leaf`. Fails if any of them is unrelated to the agent.
+    fn move_processes_to(&self, leaf: &Path) -> io::Result<()> {
+        // Only the root cgroup has no `cgroup.type`. It may contain both processes and child cgroups, so nothing has to
+        // move.
         if !self.base.join("cgroup.type").exists() {
             return Ok(());
         }
         let watcher = getppid().ok_or(io::ErrorKind::NotFound)?;
-        let is_ours = |pid: &Pid| {
-            *pid == watcher || *pid == getpid() || tree::descendants(getpid()).is_ok_and(|all| all.contains(pid))
+        let belongs_to_agent = |pid: &Pid| {
+            *pid == watcher
+                || *pid == getpid()
+                || tree::descendants(getpid()).is_ok_and(|descendants| descendants.contains(pid))
         };
-        let inside = tree::pids_in(&self.base.join("cgroup.procs"));
-        if !inside.iter().all(is_ours) {
+        let members = tree::read_pids(&self.base.join("cgroup.procs"));
+        if !members.iter().all(belongs_to_agent) {
             return Err(io::ErrorKind::ResourceBusy.into());
         }
-        inside.into_iter().try_for_each(|pid| enter(leaf, pid))
+        members.into_iter().try_for_each(|pid| move_process(leaf, pid))
     }
 
-    /// Makes a cgroup for an attempt with that much memory.
-    pub fn make(&self, attempt: &str, memory_bytes: u64) -> io::Result<TaskCgroup> {
-        let made = TaskCgroup { folder: self.named(attempt) };
-        fs::create_dir(&made.folder)?;
-        fs::write(made.folder.join("memory.max"), memory_bytes.to_string())?;
-        // Memory that a task asked for may not come from a disk, so there is no swap. When memory ends, the kernel kills the whole task,
-        // not only its largest process. Older kernels and those without swap lack these files.
+    /// Creates a cgroup for an attempt, with a memory limit of `memory_bytes`.
+    pub fn create_task_cgroup(&self, attempt_id: &str, memory_bytes: u64) -> io::Result<TaskCgroup> {
+        let cgroup = TaskCgroup { dir: self.child_path(attempt_id) };
+        fs::create_dir(&cgroup.dir)?;
+        fs::write(cgroup.dir.join("memory.max"), memory_bytes.to_string())?;
+        // Disable swap, so that the limit cannot be bypassed by swapping, and make the OOM killer kill the whole task
+        // instead of only its largest process. These files are missing on older kernels and on kernels without swap
+        // support.
         for (name, value) in [("memory.swap.max", "0"), ("memory.oom.group", "1")] {
-            let _ = fs::write(made.folder.join(name), value);
+            let _ = fs::write(cgroup.dir.join(name), value);
         }
-        Ok(made)
+        Ok(cgroup)
     }
 
-    fn named(&self, rest: &str) -> PathBuf {
-        self.base.join(format!("{}{rest}", prefix(&self.word)))
+    fn child_path(&self, suffix: &str) -> PathBuf {
+        self.base.join(format!("{}{suffix}", name_prefix(&self.agent_id)))
     }
 }
 
-/// Cgroup of one task.
+/// The cgroup of one task. Dropping it kills the remaining processes and removes the cgroup.
 #[derive(Debug)]
 pub struct TaskCgroup {
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 impl TaskCgroup {
-    /// Opens its `cgroup.procs` for writing. A process that writes `0` there belongs to the cgroup, and so does everything that it starts.
-    pub fn procs(&self) -> io::Result<File> {
-        File::options().write(true).open(self.folder.join("cgroup.procs"))
+    /// Opens `cgroup.procs` for writing. A process joins the cgroup by writing `0` to this file, and its children
+    /// inherit the membership.
+    pub fn open_procs(&self) -> io::Result<File> {
+        File::options().write(true).open(self.dir.join("cgroup.procs"))
     }
 
-    /// Tells whose memory had ended when the kernel killed something of the task. None: it has killed nothing.
-    pub fn ended_for(&self) -> Option<Exhausted> {
-        exhausted(&fs::read_to_string(self.folder.join("memory.events")).unwrap_or_default())
+    /// Returns the scope of the OOM kill that hit this task, or `None` if there was none.
+    pub fn oom_scope(&self) -> Option<OomScope> {
+        parse_oom_scope(&fs::read_to_string(self.dir.join("memory.events")).unwrap_or_default())
     }
 
     /// Kills all processes in the cgroup.
     pub fn kill(&self) {
-        kill(&self.folder);
+        kill_cgroup(&self.dir);
     }
 }
 
-/// Evaluates the cgroup's counters: `oom_kill` counts processes that were killed in it, whoever's memory had ended; `oom` counts only the
-/// times that the cgroup's own memory had ended.
-fn exhausted(events: &str) -> Option<Exhausted> {
-    let has_some = |name: &str| {
-        let times = events.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-        times.is_some_and(|times| times != "0")
+/// Parses the contents of `memory.events`.
+///
+/// `oom_kill` counts the processes in the cgroup that any OOM killer has killed. `oom` counts only the times that the
+/// cgroup ran out of memory under its own limit.
+fn parse_oom_scope(events: &str) -> Option<OomScope> {
+    let is_nonzero = |name: &str| {
+        let count = events.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+        count.is_some_and(|count| count != "0")
     };
-    has_some("oom_kill").then(|| if has_some("oom") { Exhausted::Task } else { Exhausted::Machine })
+    is_nonzero("oom_kill").then(|| if is_nonzero("oom") { OomScope::Task } else { OomScope::Machine })
 }
 
 impl Drop for TaskCgroup {
     fn drop(&mut self) {
-        remove(&self.folder);
+        remove_cgroup(&self.dir);
     }
 }
 
-/// Removes the cgroups that an agent has made. The agent's watcher calls this after the agent's end.
-pub fn clean_up(word: &str) {
-    let Some(here) = mount().and_then(|root| own(&root)) else { return };
-    let prefix = prefix(word);
-    let is_named = |path: &Path| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(&prefix));
-    let base = if is_named(&here) { here.parent().unwrap_or(&here) } else { &here };
-    let made: Vec<PathBuf> = fs::read_dir(base)
-        .map(|entries| entries.flatten().map(|entry| entry.path()).filter(|path| is_named(path)).collect())
+/// Removes the cgroups that an agent created. The watcher calls this after the agent has exited.
+pub fn clean_up(agent_id: &str) {
+    let Some(current) = v2_mount_point().and_then(|root| current_cgroup(&root)) else { return };
+    let prefix = name_prefix(agent_id);
+    let has_prefix = |path: &Path| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(&prefix));
+    let base = if has_prefix(&current) { current.parent().unwrap_or(&current) } else { &current };
+    let agent_cgroups: Vec<PathBuf> = fs::read_dir(base)
+        .map(|entries| entries.flatten().map(|entry| entry.path()).filter(|path| has_prefix(path)).collect())
         .unwrap_or_default();
-    for folder in made.iter().filter(|folder| **folder != here) {
-        remove(folder);
+    for dir in agent_cgroups.iter().filter(|dir| **dir != current) {
+        remove_cgroup(dir);
     }
-    if base != here {
-        let _ = leave(base, &here);
+    if base != current {
+        let _ = remove_leaf(base, &current);
     }
 }
 
-/// Moves processes from the leaf back to where they came from, which can hold processes again then.
-fn leave(base: &Path, leaf: &Path) -> io::Result<()> {
+/// Reverts [`DelegatedCgroup::enable_memory_controller`]: disables the controller, moves the processes from `leaf` back
+/// to `base`, and removes `leaf`.
+fn remove_leaf(base: &Path, leaf: &Path) -> io::Result<()> {
     let _ = fs::write(base.join("cgroup.subtree_control"), "-memory");
-    tree::pids_in(&leaf.join("cgroup.procs")).into_iter().try_for_each(|pid| enter(base, pid))?;
+    tree::read_pids(&leaf.join("cgroup.procs")).into_iter().try_for_each(|pid| move_process(base, pid))?;
     fs::remove_dir(leaf)
 }
 
-fn enter(folder: &Path, pid: Pid) -> io::Result<()> {
-    fs::write(folder.join("cgroup.procs"), pid.to_string())
+fn move_process(dir: &Path, pid: Pid) -> io::Result<()> {
+    fs::write(dir.join("cgroup.procs"), pid.to_string())
 }
 
-fn kill(folder: &Path) {
-    let _ = fs::write(folder.join("cgroup.kill"), "1");
+fn kill_cgroup(dir: &Path) {
+    let _ = fs::write(dir.join("cgroup.kill"), "1");
 }
 
-fn remove(folder: &Path) {
-    let until = Instant::now() + LEAVE_SPAN;
-    while fs::remove_dir(folder).is_err_and(|error| error.kind() == io::ErrorKind::ResourceBusy)
-        && Instant::now() < until
+fn remove_cgroup(dir: &Path) {
+    let deadline = Instant::now() + REMOVE_TIMEOUT;
+    while fs::remove_dir(dir).is_err_and(|error| error.kind() == io::ErrorKind::ResourceBusy)
+        && Instant::now() < deadline
     {
-        kill(folder);
-        thread::sleep(LOOK_SPAN);
+        kill_cgroup(dir);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
-fn prefix(word: &str) -> String {
-    format!("titan-{word}.")
+fn name_prefix(agent_id: &str) -> String {
+    format!("titan-{agent_id}.")
 }
 
-/// Returns the folder where version 2 is mounted.
-fn mount() -> Option<PathBuf> {
-    find_mount(&fs::read_to_string("/proc/self/mountinfo").ok()?)
+/// Returns the mount point of the cgroup v2 hierarchy.
+fn v2_mount_point() -> Option<PathBuf> {
+    parse_v2_mount_point(&fs::read_to_string("/proc/self/mountinfo").ok()?)
 }
 
-/// Finds the mount point, which is the fifth field of a line. After a `-` comes the file system's type.
-fn find_mount(mounts: &str) -> Option<PathBuf> {
+/// Finds the cgroup v2 mount point in the contents of `/proc/self/mountinfo`. The mount point is the fifth field of a
+/// line, and the file system type follows the `-` separator.
+fn parse_v2_mount_point(mounts: &str) -> Option<PathBuf> {
     let line = mounts.lines().find(|line| line.contains(" - cgroup2 "))?;
     line.split(' ').nth(4).map(PathBuf::from)
 }
 
-/// Returns the cgroup of this process.
-fn own(root: &Path) -> Option<PathBuf> {
+/// Returns the directory of this process's cgroup.
+fn current_cgroup(root: &Path) -> Option<PathBuf> {
     let membership = fs::read_to_string("/proc/self/cgroup").ok()?;
     let path = membership.lines().find_map(|line| line.strip_prefix("0::/"))?;
-    Some(root.join(path)).filter(|folder| folder.is_dir())
+    Some(root.join(path)).filter(|dir| dir.is_dir())
 }
 
-fn has_memory(list: &Path) -> bool {
-    fs::read_to_string(list).is_ok_and(|names| names.split_ascii_whitespace().any(|name| name == "memory"))
+fn has_memory_controller(controllers_file: &Path) -> bool {
+    fs::read_to_string(controllers_file).is_ok_and(|names| names.split_ascii_whitespace().any(|name| name == "memory"))
 }
 
-/// Asks systemd for a scope of the agent's own, and returns when it is there. The watcher stays where it is: it may be the last process
-/// that is left of a login. As long as one is left, the user's systemd stays, and this scope with it.
-fn ask_for_scope(word: &str) -> Option<()> {
-    let unit = format!("titan-{word}.scope");
-    // The system's own systemd makes scopes for root alone.
-    let managers = if getuid().is_root() { &["--user", "--system"][..] } else { &["--user"] };
-    let manager = managers.iter().find(|manager| start_scope(manager, &unit))?;
-    let until = Instant::now() + SCOPE_SPAN;
-    // Until the scope is active systemd is moving the agent, and would move it again.
-    while !says_yes(Command::new("systemctl").args([manager, "--quiet", "is-active", &unit])) {
-        if Instant::now() > until {
+/// Asks systemd to move the agent into a new delegated scope, and waits until the scope is active.
+///
+/// The watcher is not moved, because it may be the last process of the login session. It keeps the session open, which
+/// keeps the user's systemd instance and this scope alive.
+fn request_systemd_scope(agent_id: &str) -> Option<()> {
+    let unit = format!("titan-{agent_id}.scope");
+    // Only root may create scopes in the system instance of systemd.
+    let bus_flags = if getuid().is_root() { &["--user", "--system"][..] } else { &["--user"] };
+    let bus_flag = bus_flags.iter().find(|bus_flag| start_scope(bus_flag, &unit))?;
+    let deadline = Instant::now() + SCOPE_START_TIMEOUT;
+    // systemd may still be moving the agent until the scope is active. If the agent entered its leaf cgroup before
+    // that, systemd would move it back.
+    while !run_quietly(Command::new("systemctl").args([bus_flag, "--quiet", "is-active", &unit])) {
+        if Instant::now() > deadline {
             return None;
         }
-        thread::sleep(LOOK_SPAN);
+        thread::sleep(POLL_INTERVAL);
     }
     Some(())
 }
 
-fn start_scope(manager: &str, unit: &str) -> bool {
-    let call = ["org.freedesktop.systemd1", "/org/freedesktop/systemd1", "org.freedesktop.systemd1.Manager"];
+fn start_scope(bus_flag: &str, unit: &str) -> bool {
+    let destination = ["org.freedesktop.systemd1", "/org/freedesktop/systemd1", "org.freedesktop.systemd1.Manager"];
     let mut busctl = Command::new("busctl");
     busctl
-        .args([manager, "--quiet", "--timeout=5", "call"])
-        .args(call)
+        .args([bus_flag, "--quiet", "--timeout=5", "call"])
+        .args(destination)
         .args(["StartTransientUnit", "ssa(sv)a(sa(sv))"]);
     busctl.args([unit, "fail", "3", "PIDs", "au", "1", &getpid().to_string()]);
     busctl.args(["Delegate", "b", "1", "CollectMode", "s", "inactive-or-failed", "0"]);
-    says_yes(&mut busctl)
+    run_quietly(&mut busctl)
 }
 
-fn says_yes(asked: &mut Command) -> bool {
+/// Runs a systemd client command with its output discarded, and returns true if it succeeds.
+fn run_quietly(command: &mut Command) -> bool {
     if std::env::var_os("XDG_RUNTIME_DIR").is_none() {
-        asked.env("XDG_RUNTIME_DIR", format!("/run/user/{}", getuid().as_raw()));
+        command.env("XDG_RUNTIME_DIR", format!("/run/user/{}", getuid().as_raw()));
     }
-    let status = asked.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
+    let status = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
     status.is_ok_and(|status| status.success())
 }
 
@@ -239,23 +263,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn version_2_is_found_alone_and_beside_version_1() {
-        let alone = "25 30 0:23 / /sys/fs/cgroup rw,nosuid shared:4 - cgroup2 cgroup2 rw\n";
-        assert_eq!(find_mount(alone), Some("/sys/fs/cgroup".into()));
-        let beside = "33 24 0:27 / /sys/fs/cgroup/memory rw - cgroup cgroup rw,memory\n\
+    fn finds_v2_mount_in_unified_and_hybrid_layouts() {
+        let v2_only = "25 30 0:23 / /sys/fs/cgroup rw,nosuid shared:4 - cgroup2 cgroup2 rw\n";
+        assert_eq!(parse_v2_mount_point(v2_only), Some("/sys/fs/cgroup".into()));
+        let hybrid = "33 24 0:27 / /sys/fs/cgroup/memory rw - cgroup cgroup rw,memory\n\
                       42 24 0:36 / /sys/fs/cgroup/unified rw - cgroup2 none rw\n";
-        assert_eq!(find_mount(beside), Some("/sys/fs/cgroup/unified".into()));
-        assert_eq!(find_mount("33 24 0:27 / /sys/fs/cgroup/memory rw - cgroup cgroup rw,memory\n"), None);
+        assert_eq!(parse_v2_mount_point(hybrid), Some("/sys/fs/cgroup/unified".into()));
+        assert_eq!(parse_v2_mount_point("33 24 0:27 / /sys/fs/cgroup/memory rw - cgroup cgroup rw,memory\n"), None);
     }
 
     #[test]
-    fn who_is_ended_since_the_machine_has_no_memory_has_not_taken_too_much() {
+    fn distinguishes_task_oom_from_machine_oom() {
         let events =
             |oom, oom_kill| format!("low 0\nhigh 0\nmax 12\noom {oom}\noom_kill {oom_kill}\noom_group_kill 1\n");
-        assert_eq!(exhausted(&events(0, 0)), None);
-        assert_eq!(exhausted(&events(2, 0)), None, "it has got its memory after all");
-        assert_eq!(exhausted(&events(1, 3)), Some(Exhausted::Task));
-        assert_eq!(exhausted(&events(0, 3)), Some(Exhausted::Machine));
-        assert_eq!(exhausted(""), None);
+        assert_eq!(parse_oom_scope(&events(0, 0)), None);
+        assert_eq!(parse_oom_scope(&events(2, 0)), None, "the limit was reached, but no process was killed");
+        assert_eq!(parse_oom_scope(&events(1, 3)), Some(OomScope::Task));
+        assert_eq!(parse_oom_scope(&events(0, 3)), Some(OomScope::Machine));
+        assert_eq!(parse_oom_scope(""), None);
     }
 }

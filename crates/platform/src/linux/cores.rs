@@ -1,54 +1,57 @@
-//! Cores that are reserved for a task. No other task gets them, whatever agent, batch or user of this machine it belongs to. A reservation
-//! is a lock on the folder that the system has for the core: everybody may open that folder, nothing is written, and the lock goes with its
-//! holder. If there aren't enough free cores, the choice is left to the system, which sees everything that runs.
+//! Reserves CPU cores for a task, exclusively across all agents, batches and users on the machine.
+//!
+//! A reservation is a file lock on the core's sysfs directory. Any user can open that directory, nothing has to be
+//! written, and the lock is released when its holder exits. If too few cores are free, the task is not pinned, and the
+//! kernel's scheduler places it.
 
 use std::fs::File;
 use std::path::Path;
 
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
-/// Folder that holds the system's folder for each core.
-const FOLDER: &str = "/sys/devices/system/cpu";
+/// The sysfs directory that has a subdirectory for each core.
+const SYSFS_CPU_DIR: &str = "/sys/devices/system/cpu";
 
-/// Cores that a task has for itself until this is dropped.
+/// A set of cores that is reserved for one task. Dropping it releases the cores.
 #[derive(Debug, Default)]
-pub struct Cores(Vec<(usize, File)>);
+pub struct CoreReservation(Vec<(usize, File)>);
 
-impl Cores {
-    /// Reserves that many of the cores that this process may use, or none.
-    pub fn keep(count: usize) -> Self {
+impl CoreReservation {
+    /// Reserves `count` of the cores that this process may use. The reservation is empty if fewer are free.
+    pub fn reserve(count: usize) -> Self {
         if count == 0 {
             return Self::default();
         }
-        let Ok(usable) = sched_getaffinity(None) else { return Self::default() };
-        let usable = (0..CpuSet::MAX_CPU).filter(|core| usable.is_set(*core));
-        Self::keep_of(Path::new(FOLDER), usable, count)
+        let Ok(allowed_cores) = sched_getaffinity(None) else { return Self::default() };
+        let allowed_cores = (0..CpuSet::MAX_CPU).filter(|core| allowed_cores.is_set(*core));
+        Self::reserve_from(Path::new(SYSFS_CPU_DIR), allowed_cores, count)
     }
 
-    fn keep_of(folder: &Path, usable: impl Iterator<Item = usize>, count: usize) -> Self {
-        let lock = |core: usize| {
-            let lock = File::open(folder.join(format!("cpu{core}"))).ok()?;
+    fn reserve_from(cpu_dir: &Path, allowed_cores: impl Iterator<Item = usize>, count: usize) -> Self {
+        let try_lock_core = |core: usize| {
+            let lock = File::open(cpu_dir.join(format!("cpu{core}"))).ok()?;
             lock.try_lock().ok().map(|()| (core, lock))
         };
-        let kept = Self(usable.filter_map(lock).take(count).collect());
-        if kept.0.len() == count { kept } else { Self::default() }
+        let reservation = Self(allowed_cores.filter_map(try_lock_core).take(count).collect());
+        if reservation.0.len() == count { reservation } else { Self::default() }
     }
 
-    /// Keeps this thread, and what it starts, on the reserved cores.
-    pub fn apply(&self) {
+    /// Pins the current thread, and the processes that it spawns, to the reserved cores.
+    pub fn pin_current_thread(&self) {
         if self.0.is_empty() {
             return;
         }
         let mut set = CpuSet::new();
         self.0.iter().for_each(|(core, _)| set.set(*core));
-        // A core that went offline meanwhile is no reason to fail a task.
+        // Ignore errors: a core may have gone offline, which should not fail the task.
         let _ = sched_setaffinity(None, &set);
     }
 }
 
-impl Drop for Cores {
+impl Drop for CoreReservation {
     fn drop(&mut self) {
-        // Closing the file isn't enough: a process that is just being made has it too, until it executes its program.
+        // Closing the file may not release the lock: a child that is being spawned holds a copy of the descriptor until
+        // `exec`.
         self.0.iter().for_each(|(_, lock)| drop(lock.unlock()));
     }
 }
@@ -60,18 +63,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_two_tasks_are_kept_on_one_core_and_without_enough_of_them_none_is() {
-        let folder = tempfile::tempdir().unwrap();
-        (0..4).for_each(|core| fs::create_dir(folder.path().join(format!("cpu{core}"))).unwrap());
-        let keep = |usable: &[usize], count| Cores::keep_of(folder.path(), usable.iter().copied(), count);
-        let numbers = |cores: &Cores| cores.0.iter().map(|(core, _)| *core).collect::<Vec<_>>();
-        let first = keep(&[0, 1, 2, 3], 2);
-        let second = keep(&[1, 2, 3], 1);
-        assert_eq!((numbers(&first), numbers(&second)), (vec![0, 1], vec![2]));
-        assert_eq!(numbers(&keep(&[0, 1, 2, 3], 2)), [], "only one is free");
-        assert_eq!(numbers(&keep(&[0, 1, 2, 3], 1)), [3], "and what was taken for the other is free again");
+    fn reservations_are_exclusive_and_all_or_nothing() {
+        let cpu_dir = tempfile::tempdir().unwrap();
+        (0..4).for_each(|core| fs::create_dir(cpu_dir.path().join(format!("cpu{core}"))).unwrap());
+        let reserve = |allowed_cores: &[usize], count| {
+            CoreReservation::reserve_from(cpu_dir.path(), allowed_cores.iter().copied(), count)
+        };
+        let core_ids = |reservation: &CoreReservation| reservation.0.iter().map(|(core, _)| *core).collect::<Vec<_>>();
+        let first = reserve(&[0, 1, 2, 3], 2);
+        let second = reserve(&[1, 2, 3], 1);
+        assert_eq!((core_ids(&first), core_ids(&second)), (vec![0, 1], vec![2]));
+        assert_eq!(core_ids(&reserve(&[0, 1, 2, 3], 2)), [], "only one core is free");
+        assert_eq!(core_ids(&reserve(&[0, 1, 2, 3], 1)), [3], "the failed reservation released its core");
         drop(first);
-        assert_eq!(numbers(&keep(&[0, 1, 2, 3], 3)), [0, 1, 3]);
-        assert_eq!(numbers(&keep(&[7], 1)), [], "the system has no such folder");
+        assert_eq!(core_ids(&reserve(&[0, 1, 2, 3], 3)), [0, 1, 3]);
+        assert_eq!(core_ids(&reserve(&[7], 1)), [], "core 7 does not exist");
     }
 }

@@ -8,28 +8,30 @@ use std::time::Duration;
 use rustix::process::{Resource, geteuid, getrlimit, getuid};
 use rustix::time::{ClockId, clock_gettime};
 
-use super::bounds;
+use super::cgroup_limits;
 use crate::SpareProcesses;
 
-/// Returns the memory that this process may use: the machine's, or the limit of its cgroups if that is less.
+/// Returns the memory that this process may use: the smaller of the physical memory and the cgroup memory limit.
 pub fn memory_bytes() -> u64 {
     let info = rustix::system::sysinfo();
-    let total = (info.totalram as u64).saturating_mul(u64::from(info.mem_unit));
-    bounds::memory_bytes(&bounds::folders("memory")).map_or(total, |limit| limit.min(total))
+    let total_bytes = (info.totalram as u64).saturating_mul(u64::from(info.mem_unit));
+    cgroup_limits::memory_limit_bytes(&cgroup_limits::controller_dirs("memory"))
+        .map_or(total_bytes, |limit| limit.min(total_bytes))
 }
 
 /// Returns the memory that new processes could use without swapping.
 pub fn available_memory_bytes() -> io::Result<u64> {
-    kib_field(&fs::read_to_string("/proc/meminfo")?, "MemAvailable:").ok_or_else(|| io::ErrorKind::InvalidData.into())
+    parse_kib_field(&fs::read_to_string("/proc/meminfo")?, "MemAvailable:")
+        .ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
-/// Returns the load average over one minute.
+/// Returns the one-minute load average.
 pub fn load_average() -> io::Result<f64> {
     fs::read_to_string("/proc/loadavg")?.split(' ').next().unwrap_or_default().parse().map_err(io::Error::other)
 }
 
-/// Returns the time since the boot, including the time spent suspended.
-pub fn since_boot() -> Duration {
+/// Returns the time since boot, including time spent suspended.
+pub fn uptime() -> Duration {
     Duration::try_from(clock_gettime(ClockId::Boottime)).unwrap_or_default()
 }
 
@@ -38,51 +40,54 @@ pub fn boot_id() -> io::Result<String> {
     Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
 }
 
-/// Returns how many processes the OOM killer has killed, or `None` if nothing counts them. The count of this process's cgroup is
-/// preferred to the machine's, so that other containers do not matter.
+/// Returns the number of processes that the OOM killer has killed, or `None` if no counter is available.
+///
+/// Prefers the counter of this process's cgroup to the system-wide counter, which includes kills in other containers.
 pub fn oom_kills() -> Option<u64> {
     let membership = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let own = membership.lines().find_map(|line| line.strip_prefix("0::"));
-    let events = own.and_then(|path| fs::read_to_string(format!("/sys/fs/cgroup{path}/memory.events")).ok());
-    oom_kills_in(&events.or_else(|| fs::read_to_string("/proc/vmstat").ok())?)
+    let cgroup_path = membership.lines().find_map(|line| line.strip_prefix("0::"));
+    let events = cgroup_path.and_then(|path| fs::read_to_string(format!("/sys/fs/cgroup{path}/memory.events")).ok());
+    parse_oom_kills(&events.or_else(|| fs::read_to_string("/proc/vmstat").ok())?)
 }
 
-fn oom_kills_in(counters: &str) -> Option<u64> {
+fn parse_oom_kills(counters: &str) -> Option<u64> {
     counters.lines().find_map(|line| line.strip_prefix("oom_kill ")?.parse().ok())
 }
 
-/// Returns how many more processes may be started. Counting is slow, so limits of `enough` or more are ignored.
-pub fn spare_processes(enough: u64) -> SpareProcesses {
-    let user_limit = getrlimit(Resource::Nproc).current.filter(|limit| *limit < enough && !is_real_root());
-    let of_cgroups = bounds::folders("pids").into_iter().filter_map(|cgroup| {
-        let limit = bounds::number(&cgroup, "pids.max").filter(|limit| *limit < enough)?;
-        Some(limit.saturating_sub(bounds::number(&cgroup, "pids.current")?))
+/// Returns how many more processes can be started. Limits of `threshold` or more are ignored, because counting
+/// processes is slow.
+pub fn spare_processes(threshold: u64) -> SpareProcesses {
+    let user_limit = getrlimit(Resource::Nproc).current.filter(|limit| *limit < threshold && !is_real_root());
+    let cgroup_headroom = cgroup_limits::controller_dirs("pids").into_iter().filter_map(|cgroup| {
+        let limit = cgroup_limits::read_number(&cgroup, "pids.max").filter(|limit| *limit < threshold)?;
+        Some(limit.saturating_sub(cgroup_limits::read_number(&cgroup, "pids.current")?))
     });
     SpareProcesses {
-        of_user: user_limit.map(|limit| limit.saturating_sub(user_threads())),
-        of_cgroup: of_cgroups.min(),
+        under_user_limit: user_limit.map(|limit| limit.saturating_sub(count_user_threads())),
+        under_cgroup_limit: cgroup_headroom.min(),
     }
 }
 
-/// The process limit does not apply to the machine's root user, but it does to a container's.
+/// Returns true if this process runs as root outside any user namespace. That user is exempt from `RLIMIT_NPROC`, but a
+/// container's root user is not.
 fn is_real_root() -> bool {
-    let users = fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
-    getuid().is_root() && users.split_ascii_whitespace().eq(["0", "0", "4294967295"])
+    let uid_map = fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
+    getuid().is_root() && uid_map.split_ascii_whitespace().eq(["0", "0", "4294967295"])
 }
 
-fn user_threads() -> u64 {
-    let user = geteuid().as_raw();
-    let threads = fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| {
+fn count_user_threads() -> u64 {
+    let uid = geteuid().as_raw();
+    let thread_counts = fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| {
         entry.file_name().to_str()?.parse::<u32>().ok()?;
-        // This directory has one link for each thread, and two for itself.
-        let threads = fs::metadata(entry.path().join("task")).ok().filter(|metadata| metadata.uid() == user)?;
-        Some(threads.nlink().saturating_sub(2))
+        // The link count of `/proc/PID/task` is the number of threads plus two.
+        let task_dir = fs::metadata(entry.path().join("task")).ok().filter(|metadata| metadata.uid() == uid)?;
+        Some(task_dir.nlink().saturating_sub(2))
     });
-    threads.sum()
+    thread_counts.sum()
 }
 
-/// Reads a line such as `VmHWM: 12 kB`, and returns bytes.
-pub(super) fn kib_field(text: &str, name: &str) -> Option<u64> {
+/// Finds a line such as `VmHWM: 12 kB` by its name, and returns the value in bytes.
+pub(super) fn parse_kib_field(text: &str, name: &str) -> Option<u64> {
     let value = text.lines().find_map(|line| line.strip_prefix(name))?;
     value.trim().strip_suffix(" kB")?.parse::<u64>().ok()?.checked_mul(1 << 10)
 }
@@ -92,14 +97,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn oom_kills_are_read_from_both_kinds_of_file() {
-        assert_eq!(oom_kills_in("nr_free_pages 1\noom_kill 12\nx 1\n"), Some(12));
-        assert_eq!(oom_kills_in("low 0\noom 1\noom_kill 3\noom_group_kill 0\n"), Some(3));
-        assert_eq!(oom_kills_in("nr_free_pages 1\n"), None);
+    fn parses_oom_kills_from_vmstat_and_memory_events() {
+        assert_eq!(parse_oom_kills("nr_free_pages 1\noom_kill 12\nx 1\n"), Some(12));
+        assert_eq!(parse_oom_kills("low 0\noom 1\noom_kill 3\noom_group_kill 0\n"), Some(3));
+        assert_eq!(parse_oom_kills("nr_free_pages 1\n"), None);
     }
 
     #[test]
-    fn this_process_counts_towards_the_users_threads() {
-        assert!(user_threads() >= 1);
+    fn user_thread_count_includes_current_process() {
+        assert!(count_user_threads() >= 1);
     }
 }

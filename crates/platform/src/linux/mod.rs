@@ -1,7 +1,7 @@
 //! The Linux implementation.
 
-mod bounds;
 pub mod cgroup;
+mod cgroup_limits;
 pub mod cores;
 pub mod executable;
 pub mod fs;
@@ -12,11 +12,11 @@ mod tag;
 pub mod tree;
 
 pub(crate) mod descriptors {
-    /// Marks all descriptors but the standard streams as close-on-exec.
+    /// Marks all descriptors except stdin, stdout and stderr as close-on-exec.
     pub fn close_others_on_exec() {
         let names = std::fs::read_dir("/proc/self/fd").into_iter().flatten().flatten().map(|entry| entry.file_name());
-        for number in names.filter_map(|name| name.to_str()?.parse().ok()).filter(|number| *number > 2) {
-            crate::descriptors::close_on_exec(number);
+        for fd in names.filter_map(|name| name.to_str()?.parse().ok()).filter(|fd| *fd > 2) {
+            crate::descriptors::set_close_on_exec(fd);
         }
     }
 }

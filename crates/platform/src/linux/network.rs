@@ -1,4 +1,4 @@
-//! Network changes from netlink, and the credentials of Unix sockets.
+//! Detects network changes through netlink, and reads the peer credentials of Unix sockets.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -8,27 +8,27 @@ use rustix::io::{Errno, retry_on_intr};
 use rustix::net::netlink::SocketAddrNetlink;
 use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType, bind, recv, socket_with};
 
-/// The flags that make received descriptors close-on-exec atomically, where the system has them.
+/// The `recvmsg` flags that atomically mark received descriptors as close-on-exec.
 pub const RECEIVE_CLOEXEC: RecvFlags = RecvFlags::CMSG_CLOEXEC;
 
 /// Netlink groups for links, addresses and routes (`RTMGRP_*` in `linux/rtnetlink.h`).
-const GROUPS: u32 = 0x1 | 0x10 | 0x40 | 0x100 | 0x400;
+const NETLINK_GROUPS: u32 = 0x1 | 0x10 | 0x40 | 0x100 | 0x400;
 
 /// A subscription to changes of interfaces, addresses and routes.
 #[derive(Debug)]
-pub struct Monitor(OwnedFd);
+pub struct NetworkMonitor(OwnedFd);
 
-impl Monitor {
-    /// Subscribes.
+impl NetworkMonitor {
+    /// Subscribes to network changes.
     pub fn open() -> io::Result<Self> {
         // Protocol 0 is NETLINK_ROUTE.
         let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, None)?;
-        bind(&socket, &SocketAddrNetlink::new(0, GROUPS))?;
+        bind(&socket, &SocketAddrNetlink::new(0, NETLINK_GROUPS))?;
         Ok(Self(socket))
     }
 
-    /// Blocks for a while, and returns whether the network has changed.
-    pub fn wait(&mut self) -> io::Result<bool> {
+    /// Blocks until the network changes, and returns true. The portable implementation polls, and may return false.
+    pub fn wait_for_change(&mut self) -> io::Result<bool> {
         let mut buffer = [0; 4 << 10];
         match retry_on_intr(|| recv(&self.0, &mut buffer[..], RecvFlags::empty())) {
             // A buffer overrun means that there were many changes.
@@ -38,7 +38,7 @@ impl Monitor {
     }
 }
 
-/// Returns the user at the other end of a connection.
+/// Returns the user ID of the process at the other end of a Unix socket.
 pub fn peer_uid(stream: &UnixStream) -> io::Result<u32> {
     Ok(rustix::net::sockopt::socket_peercred(stream)?.uid.as_raw())
 }

@@ -1,5 +1,7 @@
-//! Creates a process with `clone`. As with `posix_spawn`, the child shares this process's memory until it executes the program, so
-//! nothing is copied. `posix_spawn` itself would query all 64 signal handlers in each child, which takes longer than a short task.
+//! Creates processes with `clone`.
+//!
+//! As with `posix_spawn`, the child shares the parent's memory until `exec`, so nothing is copied. `posix_spawn` is not
+//! used because it queries all 64 signal handlers in each child, which takes longer than a short task.
 
 use std::ffi::{c_int, c_void};
 use std::fs::{self, File};
@@ -12,110 +14,115 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustix::process::{Pid, PidfdFlags, getpid, pidfd_open};
 
-use super::tag::Tag;
-use crate::exits::{Waiter, wait_without_reaping};
-use crate::signals::AllBlocked;
-use crate::spawn::{Prepared, Process, SpawnError, Used, wait};
+use super::tag::TaskTag;
+use crate::child_exit::{ExitWaiter, wait_without_reaping};
+use crate::signals::SignalMaskGuard;
+use crate::spawn::{ExitInfo, PreparedExec, SpawnError, SpawnedProcess, wait_with_usage};
 
 /// Stack size of the child until it executes the program.
 const STACK_BYTES: usize = 32 << 10;
 
-/// A task's `oom_score_adj`. The kernel should kill a task before the agent, as if it used half of the memory more.
+/// The `oom_score_adj` for tasks, which makes the OOM killer choose a task before the agent. Adding 500 has the same
+/// effect as using an additional half of the total memory.
 static OOM_SCORE: LazyLock<String> = LazyLock::new(|| {
-    let own = fs::read_to_string("/proc/self/oom_score_adj").ok().and_then(|own| own.trim().parse::<i32>().ok());
-    (own.unwrap_or(0) + 500).min(1_000).to_string()
+    let parent_score =
+        fs::read_to_string("/proc/self/oom_score_adj").ok().and_then(|text| text.trim().parse::<i32>().ok());
+    (parent_score.unwrap_or(0) + 500).min(1_000).to_string()
 });
 
-/// Whether `clone` can return a pidfd. Linux 5.2 can, but the pidfd can be polled only since 5.3, which added `pidfd_open`.
-static HAS_PIDFD: LazyLock<AtomicBool> = LazyLock::new(|| AtomicBool::new(pidfd(getpid()).is_some()));
+/// Whether `clone` can return a pollable pidfd. `CLONE_PIDFD` exists since Linux 5.2, but polling requires 5.3. That
+/// version also added `pidfd_open`, which therefore serves as the feature test.
+static HAS_PIDFD: LazyLock<AtomicBool> = LazyLock::new(|| AtomicBool::new(open_pidfd(getpid()).is_some()));
 
-/// Reaps a process on request. Until then, its pid and its group's cannot be reused.
+/// Reaps a child only when asked. Until then, its pid and process group ID cannot be reused.
 #[derive(Debug)]
 pub(crate) struct Reaper;
 
 impl Reaper {
-    pub(crate) fn reap(&self, pid: Pid) -> io::Result<Used> {
-        wait(pid)
+    pub(crate) fn reap(&self, pid: Pid) -> io::Result<ExitInfo> {
+        wait_with_usage(pid)
     }
 }
 
-pub(crate) fn pidfd(pid: Pid) -> Option<OwnedFd> {
+pub(crate) fn open_pidfd(pid: Pid) -> Option<OwnedFd> {
     pidfd_open(pid, PidfdFlags::empty()).ok()
 }
 
-/// The memory through which the child receives its input and reports its result.
-struct Child<'p> {
-    prepared: &'p Prepared<'p>,
+/// Memory that the parent shares with the child, to pass in the settings and get back the result.
+struct CloneContext<'p> {
+    prepared: &'p PreparedExec<'p>,
     oom_score: &'static str,
-    tag: Tag,
+    tag: TaskTag,
     is_in_cgroup: bool,
     error: Option<SpawnError>,
 }
 
 #[repr(align(16))]
-struct Stack([MaybeUninit<u8>; STACK_BYTES]);
+struct ChildStack([MaybeUninit<u8>; STACK_BYTES]);
 
-pub(crate) fn start(prepared: &Prepared<'_>) -> Result<Process, SpawnError> {
-    let mut child = Child { prepared, oom_score: &OOM_SCORE, tag: Tag::unique(), is_in_cgroup: false, error: None };
-    let (pid, exited) = clone_watched(&mut child).map_err(SpawnError::Process)?;
-    if let Some(error) = child.error {
-        let _ = wait(pid);
+pub(crate) fn spawn_child(prepared: &PreparedExec<'_>) -> Result<SpawnedProcess, SpawnError> {
+    let mut context =
+        CloneContext { prepared, oom_score: &OOM_SCORE, tag: TaskTag::unique(), is_in_cgroup: false, error: None };
+    let (pid, exit_fd) = clone_with_exit_fd(&mut context).map_err(SpawnError::Setup)?;
+    if let Some(error) = context.error {
+        let _ = wait_with_usage(pid);
         return Err(error);
     }
-    Ok(Process { pid, exited, pipes: [None, None], is_in_cgroup: child.is_in_cgroup, reaper: Reaper })
+    Ok(SpawnedProcess { pid, exit_fd, pipes: [None, None], is_in_cgroup: context.is_in_cgroup, reaper: Reaper })
 }
 
-/// Creates the child, and a descriptor that becomes readable when it exits.
-fn clone_watched(child: &mut Child<'_>) -> io::Result<(Pid, OwnedFd)> {
+/// Creates the child. Returns its pid and a descriptor that becomes readable when it exits.
+fn clone_with_exit_fd(context: &mut CloneContext<'_>) -> io::Result<(Pid, OwnedFd)> {
     if HAS_PIDFD.load(Ordering::Relaxed) {
-        match clone(child, libc::CLONE_PIDFD) {
-            // Some emulators support only `pidfd_open`.
+        match clone_child(context, libc::CLONE_PIDFD) {
+            // Some emulators support `pidfd_open` but not `CLONE_PIDFD`.
             Err(error) if error.raw_os_error() == Some(libc::EINVAL) => HAS_PIDFD.store(false, Ordering::Relaxed),
-            cloned => return cloned.map(|(pid, pidfd)| (pid, pidfd.expect("CLONE_PIDFD returns a pidfd"))),
+            result => return result.map(|(pid, pidfd)| (pid, pidfd.expect("CLONE_PIDFD returns a pidfd"))),
         }
     }
-    let waiter = Waiter::new(wait_without_reaping)?;
-    let (pid, _) = clone(child, 0)?;
+    let waiter = ExitWaiter::new(wait_without_reaping)?;
+    let (pid, _) = clone_child(context, 0)?;
     Ok((pid, waiter.watch(pid)))
 }
 
-fn clone(child: &mut Child<'_>, flag: c_int) -> io::Result<(Pid, Option<OwnedFd>)> {
-    let mut stack = Stack([MaybeUninit::uninit(); STACK_BYTES]);
+fn clone_child(context: &mut CloneContext<'_>, extra_flags: c_int) -> io::Result<(Pid, Option<OwnedFd>)> {
+    let mut stack = ChildStack([MaybeUninit::uninit(); STACK_BYTES]);
     let mut pidfd: RawFd = -1;
     // No signal handler may run in the child while it shares this process's memory.
-    let _blocked = AllBlocked::new();
+    let _signal_guard = SignalMaskGuard::block_all();
     #[expect(unsafe_code, reason = "neither std nor rustix wraps clone")]
-    // SAFETY: only the child uses the stack, which is large enough. This thread is suspended until the child has executed the program
-    // or exited (CLONE_VFORK), so `child` outlives its use. The fifth argument is written only with CLONE_PIDFD.
+    // SAFETY: only the child uses the stack, which is large enough. `CLONE_VFORK` suspends this thread until the child
+    // calls `exec` or exits, so `context` outlives its use. The kernel writes to `pidfd` only if `CLONE_PIDFD` is set.
     let pid = unsafe {
-        let top = stack.0.as_mut_ptr_range().end.cast::<c_void>();
-        let none = ptr::null_mut::<c_void>();
-        let flags = libc::CLONE_VM | libc::CLONE_VFORK | flag | libc::SIGCHLD;
-        libc::clone(run_child, top, flags, ptr::from_mut(child).cast(), &raw mut pidfd, none, none)
+        let stack_top = stack.0.as_mut_ptr_range().end.cast::<c_void>();
+        let null = ptr::null_mut::<c_void>();
+        let flags = libc::CLONE_VM | libc::CLONE_VFORK | extra_flags | libc::SIGCHLD;
+        libc::clone(child_main, stack_top, flags, ptr::from_mut(context).cast(), &raw mut pidfd, null, null)
     };
     if pid < 0 {
         return Err(io::Error::last_os_error());
     }
-    #[expect(unsafe_code, reason = "the number comes from the kernel")]
+    #[expect(unsafe_code, reason = "clone returns a raw descriptor")]
     // SAFETY: the descriptor was opened by this call, and has no other owner.
     let pidfd = (pidfd >= 0).then(|| unsafe { OwnedFd::from_raw_fd(pidfd) });
     Ok((Pid::from_raw(pid).expect("a child's pid is positive"), pidfd))
 }
 
 /// Runs in the child, which shares the parent's memory. It must not allocate, lock or panic.
-extern "C" fn run_child(child: *mut c_void) -> c_int {
+extern "C" fn child_main(context: *mut c_void) -> c_int {
     #[expect(unsafe_code, reason = "std cannot be used between clone and exec")]
-    // SAFETY: the argument is a `Child` that nobody else uses meanwhile, and each buffer is valid for its length.
-    let child = unsafe {
-        let child = &mut *child.cast::<Child<'_>>();
-        // Without this file, the child keeps the agent's score.
-        let oom_score = libc::open(c"/proc/self/oom_score_adj".as_ptr(), libc::O_WRONLY | libc::O_CLOEXEC);
-        libc::write(oom_score, child.oom_score.as_ptr().cast(), child.oom_score.len());
-        let joins = |procs: &File| libc::write(procs.as_raw_fd(), c"0".as_ptr().cast(), 1) == 1;
-        child.is_in_cgroup = child.prepared.program.cgroup.as_ref().is_some_and(joins);
-        child
+    // SAFETY: the argument points to a `CloneContext` that the suspended parent does not access. Each buffer is valid
+    // for its length.
+    let context = unsafe {
+        let context = &mut *context.cast::<CloneContext<'_>>();
+        // If the file cannot be opened, the write fails and the child keeps the agent's score.
+        let oom_score_fd = libc::open(c"/proc/self/oom_score_adj".as_ptr(), libc::O_WRONLY | libc::O_CLOEXEC);
+        libc::write(oom_score_fd, context.oom_score.as_ptr().cast(), context.oom_score.len());
+        let join_cgroup = |procs: &File| libc::write(procs.as_raw_fd(), c"0".as_ptr().cast(), 1) == 1;
+        context.is_in_cgroup = context.prepared.program.cgroup_procs.as_ref().is_some_and(join_cgroup);
+        context
     };
-    child.tag.apply();
-    child.error = Some(child.prepared.exec());
+    context.tag.apply();
+    context.error = Some(context.prepared.exec());
     127
 }

@@ -1,23 +1,25 @@
-//! A number that all processes of a task inherit, even if they clear their environment and leave the session, as Podman's `conmon` does.
+//! Tags the processes of a task with a number that all descendants inherit.
 //!
-//! It is stored as the soft limit of file locks, which Linux has not enforced since 2.4.25, and which `/proc` shows for every process.
-//! It needs no cgroup.
+//! The tag survives when a process clears its environment and leaves the session, as Podman's `conmon` does, and it
+//! needs no cgroup. It is stored as the soft `RLIMIT_LOCKS` limit, which Linux has not enforced since 2.4.25 and which
+//! `/proc` shows for every process.
 
 use std::fs;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, setrlimit};
 
-/// Far above any limit that an administrator would set.
-const FIRST: u64 = 1 << 48;
+/// The lowest tag. It is far above any limit that an administrator would set, so a real limit is not mistaken for a
+/// tag.
+const FIRST_TAG: u64 = 1 << 48;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Tag(u64);
+pub(super) struct TaskTag(u64);
 
-impl Tag {
+impl TaskTag {
     pub(super) fn unique() -> Self {
-        static NEXT: AtomicU64 = AtomicU64::new(FIRST);
-        Self(NEXT.fetch_add(1, Ordering::Relaxed))
+        static NEXT_TAG: AtomicU64 = AtomicU64::new(FIRST_TAG);
+        Self(NEXT_TAG.fetch_add(1, Ordering::Relaxed))
     }
 
     /// Tags the calling process, unless its hard limit is too low. Does not allocate, lock or panic.
@@ -25,10 +27,10 @@ impl Tag {
         let _ = setrlimit(Resource::Locks, Rlimit { current: Some(self.0), ..getrlimit(Resource::Locks) });
     }
 
-    /// Returns the tag of a process, which may be a zombie.
-    pub(super) fn of(pid: Pid) -> Option<Self> {
+    /// Returns the tag of a process. This also works for zombies.
+    pub(super) fn of_process(pid: Pid) -> Option<Self> {
         let limits = fs::read_to_string(format!("/proc/{pid}/limits")).ok()?;
-        let soft = limits.split_once("Max file locks")?.1.split_ascii_whitespace().next()?;
-        soft.parse().ok().filter(|number| *number >= FIRST).map(Self)
+        let soft_limit = limits.split_once("Max file locks")?.1.split_ascii_whitespace().next()?;
+        soft_limit.parse().ok().filter(|number| *number >= FIRST_TAG).map(Self)
     }
 }

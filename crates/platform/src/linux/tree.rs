@@ -1,5 +1,8 @@
-//! Finds the processes of a task in `/proc`. They are its process group, its descendants, and processes that have left both and were
-//! re-parented to the agent, which is a subreaper. Those are recognized by the `Tag` of the task, or by marks in their environment.
+//! Finds and signals the processes of a task, using `/proc`.
+//!
+//! A task consists of its process group, its descendants, and its orphans. An orphan is re-parented to the agent, which
+//! is a subreaper. The agent matches an orphan to its task by the inherited [`TaskTag`] or by marker variables in its
+//! environment.
 
 use std::collections::{BTreeSet, HashSet};
 use std::fs::{self, File};
@@ -14,44 +17,47 @@ use rustix::process::{
     wait, waitpid,
 };
 
-use super::tag::Tag;
+use super::tag::TaskTag;
 
-/// Interval and maximum number of passes that kill processes. Each pass finds the children that were forked during the last.
+/// Delay between kill passes. Each pass finds the children that were forked during the previous pass.
 const KILL_INTERVAL: Duration = Duration::from_millis(1);
 const MAX_KILL_PASSES: u32 = 1_000;
-/// Interval at which the watcher checks for remaining processes.
-const LEFTOVER_INTERVAL: Duration = Duration::from_millis(5);
-/// Maximum time for a container's monitor to clean up after the container was killed.
+/// Polling interval while waiting for killed processes to exit.
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Maximum time for a container monitor (`conmon`) to clean up after its container was killed.
 const MONITOR_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Time between two looks at a process that is being replaced by another program, and most of them.
-const EXEC_LOOK_SPAN: Duration = Duration::from_millis(1);
-const MAX_EXEC_LOOKS: u32 = 100;
+/// Polling interval while waiting for a process to complete an `exec`.
+const EXEC_POLL_INTERVAL: Duration = Duration::from_millis(1);
+const MAX_EXEC_POLLS: u32 = 100;
 
 /// The processes of a task.
 #[derive(Debug)]
 pub struct ProcessTree {
     root: Pid,
-    marks: Vec<Vec<u8>>,
+    env_markers: Vec<Vec<u8>>,
 }
 
 impl ProcessTree {
-    /// `root` leads a process group. `marks` are `NAME=value` entries that only this task's environment has together.
-    pub fn new(root: Pid, marks: Vec<Vec<u8>>) -> Self {
-        Self { root, marks }
+    /// Creates the tree for `root`, which must be a process group leader.
+    ///
+    /// `env_markers` are `NAME=value` entries. Only the processes of this task may have all of them in their
+    /// environment.
+    pub fn new(root: Pid, env_markers: Vec<Vec<u8>>) -> Self {
+        Self { root, env_markers }
     }
 
-    /// Returns true if any process is running or waiting for a disk.
+    /// Returns true if any process is running or waiting for disk I/O.
     pub fn is_busy(&self) -> bool {
-        self.members().into_iter().any(|pid| stat_of(pid).is_some_and(|stat| stat.is_busy))
+        self.members().into_iter().any(|pid| read_stat(pid).is_some_and(|stat| stat.is_busy))
     }
 
-    /// Returns the names of the living processes other than the root.
-    pub fn names(&self) -> io::Result<BTreeSet<String>> {
-        Ok(self.members().into_iter().filter(|pid| *pid != self.root && !is_zombie(*pid)).filter_map(name_of).collect())
+    /// Returns the names of all live processes except the root.
+    pub fn process_names(&self) -> io::Result<BTreeSet<String>> {
+        Ok(self.members().into_iter().filter(|pid| *pid != self.root && !is_dead(*pid)).filter_map(read_name).collect())
     }
 
-    /// Returns the resident memory of all processes. Shared memory counts for each of them.
+    /// Returns the total resident memory of all processes. Shared pages are counted once per process.
     pub fn resident_bytes(&self) -> io::Result<u64> {
         let resident_pages = |pid: Pid| -> Option<u64> {
             fs::read_to_string(format!("/proc/{pid}/statm")).ok()?.split_ascii_whitespace().nth(1)?.parse().ok()
@@ -59,76 +65,84 @@ impl ProcessTree {
         Ok(self.members().into_iter().filter_map(resident_pages).sum::<u64>() * rustix::param::page_size() as u64)
     }
 
-    /// Signals each process once. SIGKILL waits for the monitors of containers: see `kill_all`.
+    /// Sends `signal` to each process once. For SIGKILL, this also waits for container monitors to exit (see
+    /// `kill_all`).
     pub fn signal(&self, signal: Signal) {
-        // Listed first, so that the signal does not hit the commands that a handler of it starts.
+        // List the processes before signaling, so that commands started by a signal handler are not signaled.
         let mut members = self.members();
         if signal != Signal::KILL {
-            // A client such as `podman run` forwards the signal to its container. Without one, the container gets it from here.
+            // While the root is alive, a client such as `podman run` forwards the signal to its container, so skip the
+            // container. Once the root has exited, signal the container directly.
             let monitors = members.iter().copied().filter(|pid| is_container_monitor(*pid)).collect();
-            let spared = if is_zombie(self.root) { with_helpers(monitors) } else { with_all_below(monitors).collect() };
-            members.retain(|pid| !spared.contains(pid));
+            let excluded =
+                if is_dead(self.root) { with_helpers(monitors) } else { with_descendants(monitors).collect() };
+            members.retain(|pid| !excluded.contains(pid));
         }
         let _ = kill_process_group(self.root, signal);
-        let others = members.into_iter().filter(|pid| stat_of(*pid).is_some_and(|stat| stat.group != self.root));
+        let outside_group =
+            members.into_iter().filter(|pid| read_stat(*pid).is_some_and(|stat| stat.group != self.root));
         match signal {
-            Signal::KILL => kill_all(others.collect()),
-            _ => others.for_each(|pid| _ = kill_process(pid, signal)),
+            Signal::KILL => kill_all(outside_group.collect()),
+            _ => outside_group.for_each(|pid| _ = kill_process(pid, signal)),
         }
     }
 
-    /// Returns true if nothing of the task runs any more after the root's exit.
-    pub fn is_gone(&self) -> bool {
-        // Processes that an exited one leaves become ours before its exit is seen. If none of ours lives, there is nothing to look for.
-        if own_orphans().into_iter().all(is_zombie) {
+    /// Returns true if all processes of the task have exited. Call this only after the root has exited.
+    pub fn has_exited(&self) -> bool {
+        // Fast path: the children of a process are re-parented to the agent before its exit is reported. If the agent
+        // has no live orphans, no process of the task remains.
+        if adopted_orphans().into_iter().all(is_dead) {
             return true;
         }
-        // The root is a zombie until it is waited for. So its group exists, even if the root is alone in it. Others in it are orphans, or
-        // below one.
-        let is_member = |pid| stat_of(pid).is_some_and(|stat| stat.group == self.root && !stat.is_zombie);
-        let group_lives = test_kill_process_group(self.root).is_ok() && with_all_below(own_orphans()).any(is_member);
-        !group_lives && self.orphans().is_empty()
+        // The root stays a zombie until it is reaped, so the group can exist without a live member. Any live member
+        // must be an orphan or a descendant of one.
+        let is_live_group_member = |pid| read_stat(pid).is_some_and(|stat| stat.group == self.root && !stat.is_zombie);
+        let is_group_alive =
+            test_kill_process_group(self.root).is_ok() && with_descendants(adopted_orphans()).any(is_live_group_member);
+        !is_group_alive && self.task_orphans().is_empty()
     }
 
-    /// Returns all processes of the task: the root, its descendants, and marked orphans with theirs.
+    /// Returns all processes of the task: the root, the task's orphans, and the descendants of both.
     fn members(&self) -> HashSet<Pid> {
-        let mut roots = self.orphans();
+        let mut roots = self.task_orphans();
         roots.push(self.root);
-        with_all_below(roots).collect()
+        with_descendants(roots).collect()
     }
 
-    fn orphans(&self) -> Vec<Pid> {
-        own_orphans()
+    fn task_orphans(&self) -> Vec<Pid> {
+        adopted_orphans()
             .into_iter()
-            .filter(|pid| !is_zombie(*pid) && (self.has_tag(*pid) || self.has_marks(*pid)))
+            .filter(|pid| !is_dead(*pid) && (self.has_tag(*pid) || self.has_env_markers(*pid)))
             .collect()
     }
 
     fn has_tag(&self, pid: Pid) -> bool {
-        Tag::of(pid).is_some_and(|tag| Tag::of(self.root) == Some(tag))
+        TaskTag::of_process(pid).is_some_and(|tag| TaskTag::of_process(self.root) == Some(tag))
     }
 
-    fn has_marks(&self, pid: Pid) -> bool {
-        let environment = environment_of(pid);
+    fn has_env_markers(&self, pid: Pid) -> bool {
+        let environment = read_environment(pid);
         let variables: BTreeSet<&[u8]> = environment.split(|byte| *byte == 0).collect();
-        self.marks.iter().all(|mark| variables.contains(&mark[..]))
+        self.env_markers.iter().all(|marker| variables.contains(&marker[..]))
     }
 }
 
-/// Returns the environment that a process was started with. While a process is replaced by another program, the kernel shows
-/// neither that nor its words: it is asked again then.
-fn environment_of(pid: Pid) -> Vec<u8> {
+/// Returns the environment that a process was started with.
+///
+/// During `exec`, the kernel reports both the environment and the command line as empty, so this function retries.
+fn read_environment(pid: Pid) -> Vec<u8> {
     let read = |file: &str| fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default();
-    for _ in 0..MAX_EXEC_LOOKS {
+    for _ in 0..MAX_EXEC_POLLS {
         let environment = read("environ");
-        if !environment.is_empty() || is_zombie(pid) {
+        if !environment.is_empty() || is_dead(pid) {
             return environment;
         }
-        // A program that has begun has words. Its environment is empty, or came just now.
+        // A non-empty command line means that `exec` has completed. Read the environment again, because `exec` may have
+        // completed after the first read.
         if !read("cmdline").is_empty() {
             return read("environ");
         }
-        std::thread::sleep(EXEC_LOOK_SPAN);
+        std::thread::sleep(EXEC_POLL_INTERVAL);
     }
     Vec::new()
 }
@@ -137,143 +151,152 @@ fn parse_pid(text: &str) -> Option<Pid> {
     text.parse().ok().filter(|pid| *pid > 0).and_then(Pid::from_raw)
 }
 
-struct Stat {
+struct ProcStat {
     is_zombie: bool,
     is_busy: bool,
     group: Pid,
-    leads_session: bool,
+    is_session_leader: bool,
 }
 
-fn stat_of(pid: Pid) -> Option<Stat> {
+fn read_stat(pid: Pid) -> Option<ProcStat> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let mut fields = stat.rsplit_once(") ")?.1.split_ascii_whitespace();
     let state = fields.next()?;
     let is_zombie = matches!(state, "Z" | "X");
     let is_busy = matches!(state, "R" | "D");
-    // A process that is just going has -1 here.
+    // The group is -1 while a process is being torn down.
     let group = parse_pid(fields.nth(1)?)?;
-    let leads_session = fields.next().and_then(parse_pid) == Some(pid);
-    Some(Stat { is_zombie, is_busy, group, leads_session })
+    let is_session_leader = fields.next().and_then(parse_pid) == Some(pid);
+    Some(ProcStat { is_zombie, is_busy, group, is_session_leader })
 }
 
-fn name_of(pid: Pid) -> Option<String> {
+fn read_name(pid: Pid) -> Option<String> {
     Some(fs::read_to_string(format!("/proc/{pid}/comm")).ok()?.trim_end().to_owned())
 }
 
-fn is_zombie(pid: Pid) -> bool {
-    stat_of(pid).is_none_or(|stat| stat.is_zombie)
+/// Returns true if a process is a zombie or no longer exists.
+fn is_dead(pid: Pid) -> bool {
+    read_stat(pid).is_none_or(|stat| stat.is_zombie)
 }
 
-/// Returns the children of a process, of all its threads.
+/// Returns the children of all threads of a process.
 fn children(pid: Pid) -> Vec<Pid> {
     let Ok(threads) = fs::read_dir(format!("/proc/{pid}/task")) else { return Vec::new() };
-    threads.flatten().flat_map(|thread| pids_in(&thread.path().join("children"))).collect()
+    threads.flatten().flat_map(|thread| read_pids(&thread.path().join("children"))).collect()
 }
 
-/// Returns processes that lost their parents and became ours. The kernel gives them to the main thread, which starts none itself.
-fn own_orphans() -> Vec<Pid> {
-    static FILE: OnceLock<File> = OnceLock::new();
-    if FILE.get().is_none()
+/// Returns the orphans that were re-parented to this process.
+///
+/// The kernel makes them children of the main thread, which spawns no processes of its own.
+fn adopted_orphans() -> Vec<Pid> {
+    static CHILDREN_FILE: OnceLock<File> = OnceLock::new();
+    if CHILDREN_FILE.get().is_none()
         && let Ok(file) = File::open(format!("/proc/self/task/{}/children", std::process::id()))
     {
-        let _ = FILE.set(file);
+        let _ = CHILDREN_FILE.set(file);
     }
-    let Some(file) = FILE.get() else { return Vec::new() };
+    let Some(file) = CHILDREN_FILE.get() else { return Vec::new() };
     let mut text = Vec::new();
-    let mut piece = [0; 4 << 10];
-    while let Ok(length @ 1..) = file.read_at(&mut piece, text.len() as u64) {
-        text.extend_from_slice(&piece[..length]);
+    let mut buffer = [0; 4 << 10];
+    while let Ok(length @ 1..) = file.read_at(&mut buffer, text.len() as u64) {
+        text.extend_from_slice(&buffer[..length]);
     }
-    pids_of(&String::from_utf8_lossy(&text))
+    parse_pids(&String::from_utf8_lossy(&text))
 }
 
-pub(super) fn pids_in(file: &std::path::Path) -> Vec<Pid> {
-    pids_of(&fs::read_to_string(file).unwrap_or_default())
+pub(super) fn read_pids(file: &std::path::Path) -> Vec<Pid> {
+    parse_pids(&fs::read_to_string(file).unwrap_or_default())
 }
 
-fn pids_of(text: &str) -> Vec<Pid> {
+fn parse_pids(text: &str) -> Vec<Pid> {
     text.split_ascii_whitespace().filter_map(parse_pid).collect()
 }
 
-/// Returns these processes and all below them, each before its children.
-fn with_all_below(mut left: Vec<Pid>) -> impl Iterator<Item = Pid> {
+/// Iterates over the given processes and their descendants, parents first.
+fn with_descendants(mut stack: Vec<Pid>) -> impl Iterator<Item = Pid> {
     std::iter::from_fn(move || {
-        let pid = left.pop()?;
-        left.extend(children(pid));
+        let pid = stack.pop()?;
+        stack.extend(children(pid));
         Some(pid)
     })
 }
 
-/// Returns all processes below one.
+/// Returns all descendants of a process.
 pub fn descendants(pid: Pid) -> io::Result<Vec<Pid>> {
-    Ok(with_all_below(children(pid)).collect())
+    Ok(with_descendants(children(pid)).collect())
 }
 
-/// Returns the maximum resident memory of a process so far, or `None` if it has exited.
+/// Returns the peak resident memory of a process, or `None` if it has exited.
 pub fn peak_resident_bytes(pid: Pid) -> io::Result<Option<u64>> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    Ok(super::machine::kib_field(&status, "VmHWM:"))
+    Ok(super::machine::parse_kib_field(&status, "VmHWM:"))
 }
 
-/// Makes this process the parent of its descendants whose own parent exits.
-pub fn adopt_orphans() {
+/// Makes this process a subreaper, so that its orphaned descendants are re-parented to it.
+pub fn become_subreaper() {
     let _ = set_child_subreaper(Some(getpid()));
 }
 
 /// Reaps adopted processes that have exited.
 pub fn reap_orphans() {
-    for pid in own_orphans().into_iter().filter(|pid| is_zombie(*pid)) {
+    for pid in adopted_orphans().into_iter().filter(|pid| is_dead(*pid)) {
         let _ = waitpid(Some(pid), WaitOptions::NOHANG);
     }
 }
 
-/// Kills processes. The monitors of containers and their helpers come last, once they have had time to exit by themselves. If they
-/// are killed together with the container, nothing records its exit or removes it.
+/// Kills processes with SIGKILL.
+///
+/// Container monitors and their helpers first get up to [`MONITOR_TIMEOUT`] to exit on their own. If they were killed
+/// together with the container, nothing would record its exit or remove it.
 fn kill_all(processes: Vec<Pid>) {
     let mut monitors: Vec<Pid> = processes.iter().copied().filter(|pid| is_container_monitor(*pid)).collect();
-    let spared = with_helpers(monitors.clone());
-    processes.into_iter().filter(|pid| !spared.contains(pid)).for_each(|pid| _ = kill_process(pid, Signal::KILL));
+    let excluded = with_helpers(monitors.clone());
+    processes.into_iter().filter(|pid| !excluded.contains(pid)).for_each(|pid| _ = kill_process(pid, Signal::KILL));
     let deadline = Instant::now() + MONITOR_TIMEOUT;
     while !monitors.is_empty() && Instant::now() < deadline {
-        std::thread::sleep(LEFTOVER_INTERVAL);
-        monitors.retain(|pid| !is_zombie(*pid));
+        std::thread::sleep(EXIT_POLL_INTERVAL);
+        monitors.retain(|pid| !is_dead(*pid));
     }
-    with_all_below(monitors).for_each(|pid| _ = kill_process(pid, Signal::KILL));
+    with_descendants(monitors).for_each(|pid| _ = kill_process(pid, Signal::KILL));
 }
 
-/// Returns true for Podman's `conmon`. Only its name identifies it while it removes a container that has exited.
+/// Returns true for Podman's `conmon`. The check uses the process name, because nothing else identifies `conmon` while
+/// it removes an exited container.
 fn is_container_monitor(pid: Pid) -> bool {
-    name_of(pid).is_some_and(|name| name == "conmon") && stat_of(pid).is_some_and(|stat| stat.leads_session)
+    read_name(pid).is_some_and(|name| name == "conmon") && read_stat(pid).is_some_and(|stat| stat.is_session_leader)
 }
 
-/// Returns the monitors and their descendants outside the containers, such as `podman container cleanup`.
+/// Returns the monitors and their helpers: the descendants that run outside the container, such as
+/// `podman container cleanup`.
 fn with_helpers(monitors: Vec<Pid>) -> HashSet<Pid> {
-    let namespace = |pid: Pid| fs::read_link(format!("/proc/{pid}/ns/mnt")).ok();
+    let mount_namespace = |pid: Pid| fs::read_link(format!("/proc/{pid}/ns/mnt")).ok();
     let in_same_namespace = |monitor: Pid| {
-        let own = namespace(monitor);
-        with_all_below(vec![monitor]).filter(move |pid| namespace(*pid) == own)
+        let monitor_namespace = mount_namespace(monitor);
+        with_descendants(vec![monitor]).filter(move |pid| mount_namespace(*pid) == monitor_namespace)
     };
     monitors.into_iter().flat_map(in_same_namespace).collect()
 }
 
-/// Kills everything that this process has started.
+/// Kills all descendants of this process.
 pub fn kill_descendants() -> io::Result<()> {
     for _ in 0..MAX_KILL_PASSES {
-        let living: Vec<Pid> = descendants(getpid())?.into_iter().filter(|pid| !is_zombie(*pid)).collect();
-        if living.is_empty() {
+        let live_pids: Vec<Pid> = descendants(getpid())?.into_iter().filter(|pid| !is_dead(*pid)).collect();
+        if live_pids.is_empty() {
             break;
         }
-        kill_all(living);
+        kill_all(live_pids);
         std::thread::sleep(KILL_INTERVAL);
     }
     Ok(())
 }
 
-/// Kills and reaps everything that an exited child has left. Requires [`adopt_orphans`] before the child was started.
+/// Kills and reaps the processes that an exited child left behind.
+///
+/// [`become_subreaper`] must have been called before the child was spawned.
 pub fn kill_leftovers(_child: Pid) -> io::Result<()> {
     for _ in 0..MAX_KILL_PASSES {
         kill_all(descendants(getpid())?);
-        // This must not block: a process that was forked meanwhile is killed only by the next pass.
+        // Do not block: a process that was forked after the list was taken stays alive until the next pass.
         loop {
             match wait(WaitOptions::NOHANG) {
                 Ok(Some(_)) | Err(Errno::INTR) => {}
@@ -281,7 +304,7 @@ pub fn kill_leftovers(_child: Pid) -> io::Result<()> {
                 Err(_) => return Ok(()),
             }
         }
-        std::thread::sleep(LEFTOVER_INTERVAL);
+        std::thread::sleep(EXIT_POLL_INTERVAL);
     }
     Err(io::Error::other("they did not exit after SIGKILL"))
 }

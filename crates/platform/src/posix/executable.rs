@@ -1,4 +1,4 @@
-//! This process's own executable. It is started again by its path, so replacing the file affects a running batch.
+//! Locates the current executable. It is re-executed by path, so replacing the file affects running batches.
 
 use std::env;
 use std::ffi::{OsStr, OsString};
@@ -7,11 +7,11 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::sync::LazyLock;
 
-static PATH: LazyLock<Option<PathBuf>> =
-    LazyLock::new(|| env::current_exe().ok().or_else(find_by_name)?.canonicalize().ok());
+static EXECUTABLE_PATH: LazyLock<Option<PathBuf>> =
+    LazyLock::new(|| env::current_exe().ok().or_else(find_from_argv0)?.canonicalize().ok());
 
-/// Finds this program as a shell would.
-fn find_by_name() -> Option<PathBuf> {
+/// Resolves `argv[0]` as a shell would, searching `PATH` if it has no directory component.
+fn find_from_argv0() -> Option<PathBuf> {
     let name = PathBuf::from(env::args_os().next()?);
     if name.components().count() > 1 {
         return Some(name);
@@ -21,25 +21,26 @@ fn find_by_name() -> Option<PathBuf> {
 
 /// Returns the path of this program.
 pub fn path() -> io::Result<PathBuf> {
-    PATH.clone().ok_or_else(|| io::Error::other("cannot determine the path of this program"))
+    EXECUTABLE_PATH.clone().ok_or_else(|| io::Error::other("cannot determine the path of this program"))
 }
 
-/// Returns `None`: this program cannot serve as the agent of Linux hosts.
-pub fn linux_image() -> Option<PathBuf> {
+/// Returns `None`, because this build cannot be uploaded as the agent for Linux hosts.
+pub fn linux_agent_binary() -> Option<PathBuf> {
     None
 }
 
-/// Returns the arguments with which another program can start this one.
-pub fn invocation() -> io::Result<Vec<OsString>> {
+/// Returns the command line that another process can use to start this program.
+pub fn command_line() -> io::Result<Vec<OsString>> {
     Ok(vec![path()?.into()])
 }
 
-/// Returns a command that starts this program again. The name is not used, since the child may need its own to find itself.
+/// Returns a command that re-executes this program. `_name` is ignored, because the child may need the real `argv[0]`
+/// to locate its executable.
 pub fn command(_name: Option<&OsStr>) -> io::Result<Command> {
     path().map(Command::new)
 }
 
-/// Returns no libraries, since this program is never sent to a host.
+/// Returns an empty list, because this build is never uploaded to a host.
 pub fn libraries() -> Vec<(OsString, PathBuf)> {
     Vec::new()
 }

@@ -1,4 +1,4 @@
-//! Files, pipes and file systems.
+//! Portable file, pipe and file system operations.
 
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
@@ -9,9 +9,10 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use super::extensions;
-use crate::Medium;
+use crate::StorageMedium;
 
-/// Whether `fsync` also flushes the disk's cache. If not, one [`sync`] does that for all earlier `fsync` calls on the device.
+/// Whether `fsync` also flushes the disk's write cache. If not, one call to [`sync`] flushes the cache for all earlier
+/// `fsync` calls on the same device.
 pub const FSYNC_FLUSHES_DISK: bool = false;
 
 /// Makes a file or directory durable.
@@ -24,17 +25,17 @@ pub fn sync_data(file: &File) -> io::Result<()> {
     sync(file)
 }
 
-/// Returns `None`: the system cannot sync one file system.
+/// Returns `None`, because POSIX cannot sync a single file system.
 pub fn sync_file_system(_directory: &Path) -> Option<io::Result<()>> {
     None
 }
 
-/// Does nothing: the system chooses when to write.
-pub fn start_writeback(_file: &File, _offset: u64, _bytes: NonZeroU64) {}
+/// Does nothing. The kernel decides when to start writeback.
+pub fn start_writeback(_file: &File, _offset: u64, _length: NonZeroU64) {}
 
-/// Returns [`Medium::Other`]. macOS has no temporary directory in memory.
-pub fn medium(_path: &Path) -> Medium {
-    Medium::Other
+/// Always returns [`StorageMedium::Other`]. macOS has no memory-backed temporary directory to detect.
+pub fn storage_medium(_path: &Path) -> StorageMedium {
+    StorageMedium::Other
 }
 
 /// Returns true if another process has locked a regular file, as a database does. Other writers cannot be detected.
@@ -43,12 +44,14 @@ pub fn is_in_use(path: &Path) -> bool {
     File::open(path).is_ok_and(|file| rustix::process::fcntl_getlk(file, &lock).is_ok_and(|other| other.is_some()))
 }
 
-/// Returns the file mode creation mask. umask(2) would change it for other threads, so it is read from a new file.
+/// Returns the file mode creation mask.
+///
+/// The mask is derived from the mode of a new file, because `umask(2)` would temporarily change it for all threads.
 pub fn umask() -> io::Result<u32> {
     Ok(!create_unlinked(0o777)?.metadata()?.mode() & 0o777)
 }
 
-/// Creates a file without a name.
+/// Creates an anonymous file by unlinking a new temporary file.
 pub fn anonymous_file() -> io::Result<File> {
     create_unlinked(0o600)
 }
@@ -59,13 +62,13 @@ fn create_unlinked(mode: u32) -> io::Result<File> {
     fs::remove_file(path).map(|()| file)
 }
 
-/// Fails: a new file always has a name.
+/// Always fails, because POSIX cannot create a file without a directory entry.
 pub fn open_unnamed(_directory: &Path) -> io::Result<File> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
-/// Fails: disk space is freed only at the end of a file.
-pub fn punch_hole(_file: &File, _offset: u64, _bytes: u64) -> io::Result<()> {
+/// Always fails, because POSIX can free disk space only by truncating a file.
+pub fn punch_hole(_file: &File, _offset: u64, _length: u64) -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
@@ -75,24 +78,24 @@ pub fn path_of(file: &File) -> io::Result<PathBuf> {
 }
 
 /// Copies a file.
-pub fn copy(from: &mut File, to: &mut File) -> io::Result<()> {
-    io::copy(from, to).map(drop)
+pub fn copy(source: &mut File, destination: &mut File) -> io::Result<()> {
+    io::copy(source, destination).map(drop)
 }
 
-/// Copies up to `bytes` from a file to a pipe.
-pub fn copy_to_pipe(file: &mut File, mut pipe: &File, bytes: usize) -> io::Result<()> {
-    io::copy(&mut file.take(bytes as u64), &mut pipe).map(drop)
+/// Copies up to `max_bytes` from a file to a pipe.
+pub fn copy_to_pipe(file: &mut File, mut pipe: &File, max_bytes: usize) -> io::Result<()> {
+    io::copy(&mut file.take(max_bytes as u64), &mut pipe).map(drop)
 }
 
-/// Returns `None`: a file cannot be sent to a pipe without copying it.
-pub fn send_to_pipe(_file: &File, _offset: u64, _pipe: &File, _bytes: usize) -> Option<io::Result<usize>> {
+/// Returns `None`, because POSIX has no zero-copy transfer from a file to a pipe.
+pub fn send_to_pipe(_file: &File, _offset: u64, _pipe: &File, _max_bytes: usize) -> Option<io::Result<usize>> {
     None
 }
 
-/// Returns `None`: a pipe cannot be opened again.
+/// Returns `None`, because POSIX cannot reopen a pipe.
 pub fn reopen_nonblocking(_pipe: &File) -> Option<File> {
     None
 }
 
-/// Does nothing: the size of a pipe's buffer cannot be set.
-pub fn enlarge_pipe(_pipe: BorrowedFd<'_>, _bytes: usize) {}
+/// Does nothing, because POSIX cannot resize a pipe's buffer.
+pub fn enlarge_pipe(_pipe: BorrowedFd<'_>, _capacity_bytes: usize) {}

@@ -8,7 +8,7 @@ use rustix::time::{ClockId, clock_gettime};
 use super::extensions;
 use crate::SpareProcesses;
 
-/// Returns the machine's memory.
+/// Returns the size of the machine's physical memory.
 pub fn memory_bytes() -> u64 {
     #[expect(unsafe_code, reason = "neither std nor rustix wraps sysconf")]
     // SAFETY: the call has no preconditions.
@@ -21,7 +21,7 @@ pub fn available_memory_bytes() -> io::Result<u64> {
     extensions::available_memory_bytes()
 }
 
-/// Returns the load average over one minute.
+/// Returns the one-minute load average.
 pub fn load_average() -> io::Result<f64> {
     let mut average = 0.0;
     #[expect(unsafe_code, reason = "neither std nor rustix wraps getloadavg")]
@@ -30,8 +30,8 @@ pub fn load_average() -> io::Result<f64> {
     if count == 1 { Ok(average) } else { Err(io::Error::other("getloadavg failed")) }
 }
 
-/// Returns the time since the boot. On macOS, this clock includes the time spent asleep (clock_gettime(3)).
-pub fn since_boot() -> Duration {
+/// Returns the time since boot. On macOS, this clock includes time spent asleep (see `clock_gettime(3)`).
+pub fn uptime() -> Duration {
     Duration::try_from(clock_gettime(ClockId::Monotonic)).unwrap_or_default()
 }
 
@@ -40,12 +40,12 @@ pub fn boot_id() -> io::Result<String> {
     extensions::boot_id()
 }
 
-/// Returns `None`: nothing counts the processes that were killed for lack of memory.
+/// Returns `None`, because there is no portable counter of OOM kills.
 pub fn oom_kills() -> Option<u64> {
     None
 }
 
-/// Returns no limits. The agent finds them when it cannot start a process, and then runs fewer tasks.
-pub fn spare_processes(_enough: u64) -> SpareProcesses {
+/// Reports no limits. The agent discovers a limit when a spawn fails, and then runs fewer tasks.
+pub fn spare_processes(_threshold: u64) -> SpareProcesses {
     SpareProcesses::default()
 }

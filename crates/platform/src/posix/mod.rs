@@ -1,6 +1,6 @@
-//! The portable implementation. It uses POSIX calls and `ps`, and a few [`extensions`] that POSIX lacks.
+//! The portable implementation, based on POSIX calls, `ps`, and a few non-POSIX [`extensions`].
 //!
-//! It has no cgroups, no CPU affinity and no subreaper. docs/installation.md lists the consequences for users.
+//! It has no cgroups, CPU affinity or subreaper. `docs/installation.md` lists the consequences for users.
 
 pub mod executable;
 #[cfg_attr(target_vendor = "apple", path = "extensions/apple.rs")]
@@ -13,36 +13,36 @@ mod ps;
 pub(crate) mod spawn;
 pub mod tree;
 
-/// There are no cgroups, so these types have no values. The agent enforces memory limits by polling.
+/// Uninhabited stand-ins for the cgroup types. Without cgroups, the agent enforces memory limits by polling.
 #[expect(missing_docs, reason = "see the Linux implementation")]
 pub mod cgroup {
     use std::fs::File;
     use std::io;
 
-    use crate::Exhausted;
+    use crate::OomScope;
 
     #[derive(Debug)]
-    pub enum Cgroups {}
+    pub enum DelegatedCgroup {}
 
     #[derive(Debug)]
     pub enum TaskCgroup {}
 
-    impl Cgroups {
-        pub fn find(_name: &str) -> Option<Self> {
+    impl DelegatedCgroup {
+        pub fn acquire(_agent_id: &str) -> Option<Self> {
             None
         }
 
-        pub fn make(&self, _attempt: &str, _memory_bytes: u64) -> io::Result<TaskCgroup> {
+        pub fn create_task_cgroup(&self, _attempt_id: &str, _memory_bytes: u64) -> io::Result<TaskCgroup> {
             match *self {}
         }
     }
 
     impl TaskCgroup {
-        pub fn procs(&self) -> io::Result<File> {
+        pub fn open_procs(&self) -> io::Result<File> {
             match *self {}
         }
 
-        pub fn ended_for(&self) -> Option<Exhausted> {
+        pub fn oom_scope(&self) -> Option<OomScope> {
             match *self {}
         }
 
@@ -51,37 +51,38 @@ pub mod cgroup {
         }
     }
 
-    pub fn clean_up(_name: &str) {}
+    pub fn clean_up(_agent_id: &str) {}
 }
 
-/// There is no CPU affinity. The manager counts cores, and the system chooses them.
+/// A no-op stand-in for core pinning. The manager still accounts for cores, but the kernel chooses where tasks run.
 #[expect(missing_docs, reason = "see the Linux implementation")]
 pub mod cores {
     #[derive(Debug)]
-    pub struct Cores;
+    pub struct CoreReservation;
 
-    impl Cores {
-        pub fn keep(_count: usize) -> Self {
+    impl CoreReservation {
+        pub fn reserve(_count: usize) -> Self {
             Self
         }
 
-        pub fn apply(&self) {}
+        pub fn pin_current_thread(&self) {}
     }
 }
 
 pub(crate) mod descriptors {
-    /// Number of consecutive unused descriptors after which no more are expected. The limit itself can be in the billions.
-    const MAX_GAP: i32 = 512;
+    /// The scan stops after this many consecutive unused descriptors. It cannot run up to the descriptor limit, which
+    /// may be in the billions.
+    const MAX_UNUSED_FD_RUN: i32 = 512;
 
-    /// Marks all descriptors but the standard streams as close-on-exec. This is async-signal-safe.
+    /// Marks all descriptors except stdin, stdout and stderr as close-on-exec. This is async-signal-safe.
     pub fn close_others_on_exec() {
-        let mut number = 3;
-        let mut last_open = 2;
-        while number - last_open <= MAX_GAP {
-            if crate::descriptors::close_on_exec(number) {
-                last_open = number;
+        let mut fd = 3;
+        let mut last_open_fd = 2;
+        while fd - last_open_fd <= MAX_UNUSED_FD_RUN {
+            if crate::descriptors::set_close_on_exec(fd) {
+                last_open_fd = fd;
             }
-            number += 1;
+            fd += 1;
         }
     }
 }

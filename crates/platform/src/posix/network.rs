@@ -1,4 +1,4 @@
-//! Network changes by polling, and the credentials of Unix sockets.
+//! Detects network changes by polling, and reads the peer credentials of Unix sockets.
 
 use std::io;
 use std::net::IpAddr;
@@ -9,30 +9,30 @@ use rustix::net::RecvFlags;
 
 use crate::network::addresses;
 
-/// The flags that make received descriptors close-on-exec atomically, where the system has them.
+/// Empty, because POSIX has no `recvmsg` flag that marks received descriptors as close-on-exec.
 pub const RECEIVE_CLOEXEC: RecvFlags = RecvFlags::empty();
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A subscription to changes of addresses. A change of routes alone is not detected.
+/// Watches the local addresses for changes. Changes that affect only routes are not detected.
 #[derive(Debug)]
-pub struct Monitor(Vec<IpAddr>);
+pub struct NetworkMonitor(Vec<IpAddr>);
 
-impl Monitor {
-    /// Subscribes.
+impl NetworkMonitor {
+    /// Records the current addresses as the baseline.
     pub fn open() -> io::Result<Self> {
         addresses().map(Self)
     }
 
-    /// Blocks for a while, and returns whether the network has changed.
-    pub fn wait(&mut self) -> io::Result<bool> {
+    /// Sleeps for one polling interval, and returns true if the addresses have changed.
+    pub fn wait_for_change(&mut self) -> io::Result<bool> {
         std::thread::sleep(POLL_INTERVAL);
-        let before = std::mem::replace(&mut self.0, addresses()?);
-        Ok(before != self.0)
+        let previous = std::mem::replace(&mut self.0, addresses()?);
+        Ok(previous != self.0)
     }
 }
 
-/// Returns the user at the other end of a connection.
+/// Returns the user ID of the process at the other end of a Unix socket.
 pub fn peer_uid(stream: &UnixStream) -> io::Result<u32> {
     super::extensions::peer_uid(stream)
 }

@@ -1,4 +1,4 @@
-//! The process table. POSIX offers it only through `ps`, so concurrent callers share one run.
+//! Reads the process table by running `ps`, which is the only portable way. Concurrent callers share one run.
 
 use std::io;
 use std::process::{Command, Stdio};
@@ -7,38 +7,39 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, getpid};
 
-/// A process that has not exited.
+/// A live process in the output of `ps`.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Entry {
+pub(super) struct PsEntry {
     pub(super) pid: Pid,
     pub(super) parent: Option<Pid>,
     pub(super) group: Pid,
     pub(super) resident_bytes: u64,
-    /// Whether it is running or waiting for a disk.
+    /// Whether the process is running or waiting for disk I/O.
     pub(super) is_busy: bool,
     pub(super) name: String,
 }
 
-pub(super) type Table = Arc<[Entry]>;
+pub(super) type ProcessTable = Arc<[PsEntry]>;
 
-/// Returns the processes as they were at most `max_age` before this call.
-pub(super) fn table(max_age: Duration) -> io::Result<Table> {
-    static LAST: Mutex<Option<(Instant, Table)>> = Mutex::new(None);
+/// Returns a snapshot of the process table that was taken at most `max_age` before this call.
+pub(super) fn table(max_age: Duration) -> io::Result<ProcessTable> {
+    static CACHE: Mutex<Option<(Instant, ProcessTable)>> = Mutex::new(None);
     let requested_at = Instant::now();
-    let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some((_, table)) = last.as_ref().filter(|(started_at, _)| *started_at + max_age >= requested_at) {
+    let mut cache = CACHE.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some((_, table)) = cache.as_ref().filter(|(started_at, _)| *started_at + max_age >= requested_at) {
         return Ok(Arc::clone(table));
     }
     let started_at = Instant::now();
-    let table = run().map_err(|error| io::Error::other(format!("cannot list processes with ps: {error}")))?;
-    *last = Some((started_at, Arc::clone(&table)));
+    let table = run_ps().map_err(|error| io::Error::other(format!("cannot list processes with ps: {error}")))?;
+    *cache = Some((started_at, Arc::clone(&table)));
     Ok(table)
 }
 
-fn run() -> io::Result<Table> {
+fn run_ps() -> io::Result<ProcessTable> {
     let columns = ["pid=", "ppid=", "pgid=", "rss=", "stat=", "comm="].into_iter().flat_map(|column| ["-o", column]);
     let output = Command::new("/bin/ps").arg("-A").args(columns).env_clear().stdin(Stdio::null()).output()?;
-    let table: Table = String::from_utf8_lossy(&output.stdout).lines().filter_map(parse).collect();
+    let table: ProcessTable = String::from_utf8_lossy(&output.stdout).lines().filter_map(parse_line).collect();
+    // Complete output always includes this process.
     if table.iter().any(|entry| entry.pid == getpid()) {
         return Ok(table);
     }
@@ -46,7 +47,7 @@ fn run() -> io::Result<Table> {
     Err(io::Error::other(stderr.lines().next().map_or_else(|| output.status.to_string(), str::to_owned)))
 }
 
-fn parse(line: &str) -> Option<Entry> {
+fn parse_line(line: &str) -> Option<PsEntry> {
     let mut fields = line.split_ascii_whitespace();
     let mut next_pid = || fields.next()?.parse().ok().filter(|pid| *pid > 0).and_then(Pid::from_raw);
     let pid = next_pid()?;
@@ -54,10 +55,10 @@ fn parse(line: &str) -> Option<Entry> {
     let group = next_pid()?;
     let resident_kib: u64 = fields.next()?.parse().ok()?;
     let state = fields.next().filter(|state| !state.starts_with(['Z', 'X']))?;
-    // macOS prints the whole path.
+    // macOS prints the full path, which may contain spaces.
     let name = fields.collect::<Vec<_>>().join(" ").rsplit('/').next()?.to_owned();
     let is_busy = state.starts_with(['R', 'D', 'U']);
-    Some(Entry { pid, parent, group, resident_bytes: resident_kib << 10, is_busy, name })
+    Some(PsEntry { pid, parent, group, resident_bytes: resident_kib << 10, is_busy, name })
 }
 
 #[cfg(test)]
@@ -65,13 +66,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_of_macos_and_linux_are_parsed_and_zombies_are_skipped() {
-        let entry = parse("  512     1   512  2048 U+   /Applications/My App.app/Contents/MacOS/My App").unwrap();
+    fn parses_macos_and_linux_lines_and_skips_zombies() {
+        let entry = parse_line("  512     1   512  2048 U+   /Applications/My App.app/Contents/MacOS/My App").unwrap();
         assert_eq!(
             (entry.group.as_raw_pid(), entry.resident_bytes, entry.is_busy, &*entry.name),
             (512, 2 << 20, true, "My App")
         );
-        assert_eq!(parse("      1       0       1  9000 Ss   init").unwrap().parent, None);
-        assert_eq!(parse("  513   512   512     0 Z+   <defunct>"), None);
+        assert_eq!(parse_line("      1       0       1  9000 Ss   init").unwrap().parent, None);
+        assert_eq!(parse_line("  513   512   512     0 Z+   <defunct>"), None);
     }
 }

@@ -1,4 +1,4 @@
-//! Creates a process with `fork`, and waits for it on a thread.
+//! Creates processes with `fork`, and waits for each one on a dedicated thread.
 
 use std::io::{self, PipeReader, Read};
 use std::os::fd::OwnedFd;
@@ -7,33 +7,34 @@ use std::sync::{Arc, OnceLock};
 use rustix::process::Pid;
 
 use super::descriptors::close_others_on_exec;
-use crate::exits::Waiter;
-use crate::signals::AllBlocked;
-use crate::spawn::{Prepared, Process, SpawnError, Used, wait};
+use crate::child_exit::ExitWaiter;
+use crate::signals::SignalMaskGuard;
+use crate::spawn::{ExitInfo, PreparedExec, SpawnError, SpawnedProcess, wait_with_usage};
 
-/// The result of a process, which is reaped as soon as it exits. Its process group then exists only while other members do, which
-/// one call can test.
+/// Holds the exit status of a child, which a waiter thread reaps as soon as it exits.
+///
+/// Reaping early means that the process group exists only while it has other members, which a single syscall can test.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Reaper(Arc<OnceLock<Result<Used, io::ErrorKind>>>);
+pub(crate) struct Reaper(Arc<OnceLock<Result<ExitInfo, io::ErrorKind>>>);
 
 impl Reaper {
-    pub(crate) fn reap(&self, _pid: Pid) -> io::Result<Used> {
+    pub(crate) fn reap(&self, _pid: Pid) -> io::Result<ExitInfo> {
         Ok((*self.0.wait())?)
     }
 }
 
-pub(crate) fn pidfd(_pid: Pid) -> Option<OwnedFd> {
+pub(crate) fn open_pidfd(_pid: Pid) -> Option<OwnedFd> {
     None
 }
 
-pub(crate) fn start(prepared: &Prepared<'_>) -> Result<Process, SpawnError> {
+pub(crate) fn spawn_child(prepared: &PreparedExec<'_>) -> Result<SpawnedProcess, SpawnError> {
     let reaper = Reaper::default();
     let result = Arc::clone(&reaper.0);
-    let reap = move |pid| _ = result.set(wait(pid).map_err(|error| error.kind()));
-    let waiter = Waiter::new(reap).map_err(SpawnError::Process)?;
-    let (pid, errors) = fork(prepared).map_err(SpawnError::Process)?;
-    let process = Process { pid, exited: waiter.watch(pid), pipes: [None, None], is_in_cgroup: false, reaper };
-    match read_error(errors) {
+    let reap = move |pid| _ = result.set(wait_with_usage(pid).map_err(|error| error.kind()));
+    let waiter = ExitWaiter::new(reap).map_err(SpawnError::Setup)?;
+    let (pid, error_pipe) = fork(prepared).map_err(SpawnError::Setup)?;
+    let process = SpawnedProcess { pid, exit_fd: waiter.watch(pid), pipes: [None, None], is_in_cgroup: false, reaper };
+    match read_error(error_pipe) {
         None => Ok(process),
         Some(error) => {
             let _ = process.wait();
@@ -42,21 +43,23 @@ pub(crate) fn start(prepared: &Prepared<'_>) -> Result<Process, SpawnError> {
     }
 }
 
-/// Creates the child. The pipe is closed when the child executes the program, and otherwise carries its error.
-fn fork(prepared: &Prepared<'_>) -> io::Result<(Pid, PipeReader)> {
+/// Forks the child, and returns its pid and an error pipe. The pipe closes if `exec` succeeds, and otherwise carries
+/// the failed stage and the error number.
+fn fork(prepared: &PreparedExec<'_>) -> io::Result<(Pid, PipeReader)> {
     let (reader, writer) = io::pipe()?;
-    let _blocked = AllBlocked::new();
+    let _signal_guard = SignalMaskGuard::block_all();
     #[expect(unsafe_code, reason = "neither std nor rustix wraps fork")]
     // SAFETY: the child makes only async-signal-safe calls, and never returns.
     let pid = unsafe {
         let pid = libc::fork();
         if pid == 0 {
-            // Without pipe2 and accept4, another thread may have a descriptor that is not yet marked.
+            // Without `pipe2` and `accept4`, another thread may have opened a descriptor and not yet marked it
+            // close-on-exec.
             close_others_on_exec();
             let (stage, error) = match prepared.exec() {
-                SpawnError::Process(error) => (0, error),
-                SpawnError::Folder(error) => (1, error),
-                SpawnError::Program(error) => (2, error),
+                SpawnError::Setup(error) => (0, error),
+                SpawnError::Chdir(error) => (1, error),
+                SpawnError::Exec(error) => (2, error),
             };
             let [a, b, c, d] = error.raw_os_error().unwrap_or(0).to_ne_bytes();
             let _ = rustix::io::write(&writer, &[stage, a, b, c, d]);
@@ -70,14 +73,14 @@ fn fork(prepared: &Prepared<'_>) -> io::Result<(Pid, PipeReader)> {
     Ok((Pid::from_raw(pid).expect("a child's pid is positive"), reader))
 }
 
-fn read_error(mut errors: PipeReader) -> Option<SpawnError> {
+fn read_error(mut error_pipe: PipeReader) -> Option<SpawnError> {
     let mut message = [0; 5];
-    errors.read_exact(&mut message).ok()?;
-    let [stage, number @ ..] = message;
-    let error = io::Error::from_raw_os_error(i32::from_ne_bytes(number));
+    error_pipe.read_exact(&mut message).ok()?;
+    let [stage, errno @ ..] = message;
+    let error = io::Error::from_raw_os_error(i32::from_ne_bytes(errno));
     Some(match stage {
-        0 => SpawnError::Process(error),
-        1 => SpawnError::Folder(error),
-        _ => SpawnError::Program(error),
+        0 => SpawnError::Setup(error),
+        1 => SpawnError::Chdir(error),
+        _ => SpawnError::Exec(error),
     })
 }

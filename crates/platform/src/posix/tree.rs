@@ -1,6 +1,8 @@
-//! Finds the processes of a task without a subreaper. They are its process group, and the groups of its descendants as far as their
-//! parents are still alive when the task is inspected. Other processes stay in the agent's session, and are killed when the agent exits.
-//! A daemon that starts a session of its own is not found.
+//! Finds and signals the processes of a task without a subreaper.
+//!
+//! A task consists of its process group and the groups of its descendants. A descendant in another group is found only
+//! if its parent is still alive when the task is inspected. Processes that are missed stay in the agent's session, and
+//! are killed when the agent exits. A daemon that starts its own session is not found.
 
 use std::collections::{BTreeSet, HashSet};
 use std::io;
@@ -9,16 +11,16 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, getpgrp, getpid, kill_process, kill_process_group, test_kill_process_group};
 
-use super::ps::{self, Entry};
+use super::ps::{self, PsEntry};
 use crate::sync::lock;
 
-/// Interval and maximum number of passes that kill processes. Each pass finds the children that were forked during the last.
+/// Delay between kill passes. Each pass finds the children that were forked during the previous pass.
 const KILL_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_KILL_PASSES: u32 = 200;
-/// Maximum age of a memory measurement. All tasks share one.
+/// Maximum age of the process table that is used to measure memory, so that all tasks share one run of `ps`.
 const MAX_MEASUREMENT_AGE: Duration = Duration::from_millis(100);
 
-/// The roots of all trees, which can be killed even if `ps` fails.
+/// The root of every tree, so that its process group can be killed even if `ps` fails.
 static ROOTS: Mutex<Vec<Pid>> = Mutex::new(Vec::new());
 
 /// The processes of a task.
@@ -29,51 +31,54 @@ pub struct ProcessTree {
 }
 
 impl ProcessTree {
-    /// `root` leads a process group. The marks are not used, because other processes' environments cannot be read.
-    pub fn new(root: Pid, _marks: Vec<Vec<u8>>) -> Self {
+    /// Creates the tree for `root`, which must be a process group leader. The markers are ignored, because the
+    /// environment of another process cannot be read.
+    pub fn new(root: Pid, _env_markers: Vec<Vec<u8>>) -> Self {
         lock(&ROOTS).push(root);
         Self { root, groups: Mutex::new(HashSet::from([root])) }
     }
 
-    /// Returns true if any process is running or waiting for a disk.
+    /// Returns true if any process is running or waiting for disk I/O.
     pub fn is_busy(&self) -> bool {
         self.members(Duration::ZERO, |entry| entry.is_busy).is_ok_and(|busy| busy.contains(&true))
     }
 
-    /// Returns the names of the living processes other than the root.
-    pub fn names(&self) -> io::Result<BTreeSet<String>> {
+    /// Returns the names of all live processes except the root.
+    pub fn process_names(&self) -> io::Result<BTreeSet<String>> {
         let names = self.members(Duration::ZERO, |entry| (entry.pid != self.root).then(|| entry.name.clone()))?;
         Ok(names.into_iter().flatten().collect())
     }
 
-    /// Returns the resident memory of all processes. Shared memory counts for each of them.
+    /// Returns the total resident memory of all processes. Shared pages are counted once per process.
     pub fn resident_bytes(&self) -> io::Result<u64> {
         Ok(self.members(MAX_MEASUREMENT_AGE, |entry| entry.resident_bytes)?.into_iter().sum())
     }
 
-    /// Signals each process once. If `ps` fails, that is still all of the root's group.
+    /// Sends `signal` to each process once. If `ps` fails, the groups that are already known, including the root's,
+    /// still receive it.
     pub fn signal(&self, signal: Signal) {
         let _ = self.members(Duration::ZERO, |_| ());
         lock(&self.groups).iter().for_each(|group| _ = kill_process_group(*group, signal));
     }
 
-    /// Returns true if nothing of the task is alive after the root's exit.
-    pub fn is_gone(&self) -> bool {
-        // A group also exists while it has zombies, which an init process may be slow to reap.
-        self.forget_empty_groups() || self.members(Duration::ZERO, |_| ()).is_ok_and(|members| members.is_empty())
+    /// Returns true if all processes of the task have exited. Call this only after the root has exited.
+    pub fn has_exited(&self) -> bool {
+        // A group that contains only zombies still exists, and init may be slow to reap them, so also check for live
+        // members.
+        self.prune_empty_groups() || self.members(Duration::ZERO, |_| ()).is_ok_and(|members| members.is_empty())
     }
 
-    /// The ID of an empty group can be reused. Returns true if no group is left.
-    fn forget_empty_groups(&self) -> bool {
+    /// Forgets the groups that no longer exist, because their IDs can be reused. Returns true if no group remains.
+    fn prune_empty_groups(&self) -> bool {
         let mut groups = lock(&self.groups);
         groups.retain(|group| test_kill_process_group(*group).is_ok());
         groups.is_empty()
     }
 
-    /// Adds the groups of all descendants, and returns a property of each process.
-    fn members<T>(&self, max_age: Duration, property: impl Fn(&Entry) -> T) -> io::Result<Vec<T>> {
+    /// Returns `property` for each process of the task, and records the groups of newly found descendants.
+    fn members<T>(&self, max_age: Duration, property: impl Fn(&PsEntry) -> T) -> io::Result<Vec<T>> {
         let table = ps::table(max_age)?;
-        self.forget_empty_groups();
+        self.prune_empty_groups();
         let mut groups = lock(&self.groups);
         let members = with_descendants(&table, |entry| groups.contains(&entry.group));
         groups.extend(members.iter().map(|entry| entry.group).filter(|group| *group != getpgrp()));
@@ -87,44 +92,46 @@ impl Drop for ProcessTree {
     }
 }
 
-fn with_descendants(table: &[Entry], is_selected: impl Fn(&Entry) -> bool) -> Vec<&Entry> {
-    let (mut found, mut others): (Vec<&Entry>, Vec<&Entry>) = table.iter().partition(|entry| is_selected(entry));
-    let mut generation = 0;
-    while generation < found.len() {
-        let parents: HashSet<Pid> = found[generation..].iter().map(|entry| entry.pid).collect();
-        generation = found.len();
-        found.extend(others.extract_if(.., |entry| entry.parent.is_some_and(|parent| parents.contains(&parent))));
+/// Returns the processes that match `is_selected`, followed by their descendants in breadth-first order.
+fn with_descendants(table: &[PsEntry], is_selected: impl Fn(&PsEntry) -> bool) -> Vec<&PsEntry> {
+    let (mut selected, mut others): (Vec<&PsEntry>, Vec<&PsEntry>) = table.iter().partition(|entry| is_selected(entry));
+    let mut generation_start = 0;
+    while generation_start < selected.len() {
+        let parents: HashSet<Pid> = selected[generation_start..].iter().map(|entry| entry.pid).collect();
+        generation_start = selected.len();
+        selected.extend(others.extract_if(.., |entry| entry.parent.is_some_and(|parent| parents.contains(&parent))));
     }
-    found
+    selected
 }
 
-/// Returns all processes below one.
+/// Returns all descendants of a process.
 pub fn descendants(pid: Pid) -> io::Result<Vec<Pid>> {
     let table = ps::table(Duration::ZERO)?;
     Ok(with_descendants(&table, |entry| entry.parent == Some(pid)).iter().map(|entry| entry.pid).collect())
 }
 
-/// Returns the current resident memory of a process, since its maximum is not available, or `None` if it has exited.
+/// Returns the current resident memory of a process, or `None` if it has exited. The actual peak is not available
+/// through `ps`.
 pub fn peak_resident_bytes(pid: Pid) -> io::Result<Option<u64>> {
     Ok(ps::table(Duration::ZERO)?.iter().find(|entry| entry.pid == pid).map(|entry| entry.resident_bytes))
 }
 
-/// Does nothing: orphans go to the init process.
-pub fn adopt_orphans() {}
+/// Does nothing, because POSIX has no subreapers. Orphans are re-parented to init.
+pub fn become_subreaper() {}
 
-/// Does nothing: the init process reaps orphans.
+/// Does nothing, because init reaps orphans.
 pub fn reap_orphans() {}
 
-/// Kills everything that this process has started.
+/// Kills all processes that this process has started.
 pub fn kill_descendants() -> io::Result<()> {
-    let killed = kill_leftovers(getpid());
-    if killed.is_err() {
+    let result = kill_leftovers(getpid());
+    if result.is_err() {
         lock(&ROOTS).iter().for_each(|root| _ = kill_process_group(*root, Signal::KILL));
     }
-    killed
+    result
 }
 
-/// Kills the session that a child leads or has led, and the descendants of its members.
+/// Kills all processes in the session that `child` created, and their descendants. `child` may already have exited.
 pub fn kill_leftovers(child: Pid) -> io::Result<()> {
     for _ in 0..MAX_KILL_PASSES {
         let table = ps::table(Duration::ZERO)?;
@@ -139,7 +146,7 @@ pub fn kill_leftovers(child: Pid) -> io::Result<()> {
 }
 
 fn is_in_session(pid: Pid, leader: Pid) -> bool {
-    #[expect(unsafe_code, reason = "rustix cannot represent the session 0, which processes started by the kernel have")]
+    #[expect(unsafe_code, reason = "rustix cannot represent session ID 0, which kernel-started processes have")]
     // SAFETY: the call has no preconditions.
     let session = unsafe { libc::getsid(pid.as_raw_pid()) };
     session == leader.as_raw_pid()

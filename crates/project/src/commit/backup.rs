@@ -6,87 +6,91 @@ use std::sync::{Mutex, OnceLock};
 use std::{fs, io};
 
 use titan_collections::SortedMap;
-use titan_config::paths::{at, folder_of};
-use titan_manager::journal::PlacedContent;
+use titan_config::paths::{parent_dir, resolve_path};
+use titan_manager::journal::CommittedContent;
 use titan_platform::sync::lock;
 use titan_proto::files::BlobId;
-use titan_store::dir::REPLACED;
-use titan_store::disk::{sync_files, sync_folders_of};
-use titan_store::versions::{MIN_FILE_BYTES, VersionStore, preserve};
+use titan_store::dir::REPLACED_DIR;
+use titan_store::disk::{sync_files, sync_parent_dirs};
+use titan_store::versions::{MIN_FILE_BYTES, VersionStore, link_or_copy};
 
-use super::Project;
+use super::ProjectContext;
 use crate::files::listing::mtime_ns;
-use crate::snapshot::{MAX_STORED_BYTES, Snapshot};
+use crate::snapshot::{InputSnapshot, MAX_STORED_BYTES};
 
 /// A local file that is about to be replaced.
 #[derive(Debug)]
-pub(super) struct Replaced {
-    /// Its path in messages, and the file itself.
+pub(super) struct ReplacedFile {
+    /// The local path, as it appears in messages.
     pub(super) path: PathBuf,
-    pub(super) file: PathBuf,
-    /// Its content, if it is a version that tasks may still get.
-    pub(super) version: Option<PlacedContent>,
-    /// True if it is the user's, and the task has not seen it. The task may have meant to append to it.
-    pub(super) is_unseen: bool,
+    pub(super) resolved_path: PathBuf,
+    /// The file's content, if it is a version that tasks may still receive.
+    pub(super) version: Option<CommittedContent>,
+    /// Whether the file belongs to the user and was not an input of the task. The task may have meant to append to it.
+    pub(super) is_unseen_user_file: bool,
 }
 
+/// Saves replaced files and file versions in the batch directory.
 #[derive(Debug)]
-pub(super) struct Backups {
-    /// The batch directory.
-    pub(super) directory: PathBuf,
+pub(super) struct OutputBackups {
+    pub(super) batch_dir: PathBuf,
     store: VersionStore,
-    /// The files that the snapshot has no copy of, by path, size and modification time.
+    /// The hashes of the files that the snapshot references without a copy, by path, size and modification time.
     originals: OnceLock<SortedMap<(PathBuf, u64, i64), BlobId>>,
-    unsynced: Mutex<Vec<PathBuf>>,
+    unsynced_paths: Mutex<Vec<PathBuf>>,
     copied_bytes: Mutex<u64>,
 }
 
-impl Backups {
-    pub(super) fn new(directory: &Path) -> Self {
-        let store = VersionStore::of_batch(directory);
-        let (originals, unsynced, copied_bytes) = Default::default();
-        Self { directory: directory.to_owned(), store, originals, unsynced, copied_bytes }
+impl OutputBackups {
+    pub(super) fn new(batch_dir: &Path) -> Self {
+        let store = VersionStore::new(batch_dir);
+        let (originals, unsynced_paths, copied_bytes) = Default::default();
+        Self { batch_dir: batch_dir.to_owned(), store, originals, unsynced_paths, copied_bytes }
     }
 
     pub(super) fn save(
         &self,
-        project: &Project,
-        Replaced { path, file, version, is_unseen }: &Replaced,
+        project: &ProjectContext,
+        ReplacedFile { path, resolved_path, version, is_unseen_user_file }: &ReplacedFile,
     ) -> io::Result<()> {
-        if *is_unseen && !project.is_on_host() {
+        if *is_unseen_user_file && !project.is_on_host() {
             let path = if path.starts_with("..") {
-                &fs::canonicalize(folder_of(file))?.join(file.file_name().unwrap_or_default())
+                &fs::canonicalize(parent_dir(resolved_path))?.join(resolved_path.file_name().unwrap_or_default())
             } else {
                 path
             };
             let names = path.components().filter(|component| matches!(component, Component::Normal(_)));
-            let backup = self.directory.join(REPLACED).join(names.collect::<PathBuf>());
-            preserve(file, &backup)?;
-            lock(&self.unsynced).push(backup);
+            let backup_path = self.batch_dir.join(REPLACED_DIR).join(names.collect::<PathBuf>());
+            link_or_copy(resolved_path, &backup_path)?;
+            lock(&self.unsynced_paths).push(backup_path);
         }
         let has_successors = project.has_dependencies();
         if let Some(version) = version.filter(|_| has_successors) {
-            return self.store(version, file);
+            return self.store(version, resolved_path);
         }
-        // Without this, a task fails if its host has not cached the file. A copy could be large, and is made only if
-        // tasks are certain to start later.
-        if let Some(blob) = self.original_at(&project.root, file) {
-            let stored = if has_successors { self.store.add(blob, file) } else { self.store.link(blob, file) };
-            lock(&self.unsynced).extend(stored);
+        // If the snapshot references this file without a copy, replacing it would fail every task whose host has not
+        // cached it. A hard link is cheap. A copy could be large, so it is made only if tasks are certain to start
+        // later.
+        if let Some(blob) = self.original_blob(&project.root, resolved_path) {
+            let stored_path =
+                if has_successors { self.store.add(blob, resolved_path) } else { self.store.link(blob, resolved_path) };
+            lock(&self.unsynced_paths).extend(stored_path);
         }
         Ok(())
     }
 
-    /// Removes the backups that are hard links to a file that is not replaced after all. They would change with it.
-    pub(super) fn unlink(&self, file: &Path) {
-        let inode = |path: &Path| path.symlink_metadata().ok().map(|it| (it.dev(), it.ino()));
-        let Some(original) = inode(file) else { return };
-        lock(&self.unsynced).retain(|backup| inode(backup) != Some(original) || fs::remove_file(backup).is_err());
+    /// Removes the backups that are hard links to `file`, after its replacement was abandoned. They would otherwise
+    /// change along with the file.
+    pub(super) fn remove_hard_links(&self, file: &Path) {
+        let inode = |path: &Path| path.symlink_metadata().ok().map(|metadata| (metadata.dev(), metadata.ino()));
+        let Some(file_inode) = inode(file) else { return };
+        lock(&self.unsynced_paths)
+            .retain(|backup_path| inode(backup_path) != Some(file_inode) || fs::remove_file(backup_path).is_err());
     }
 
-    pub(super) fn store(&self, content: PlacedContent, file: &Path) -> io::Result<()> {
-        let stored = content.blob().map(|blob| self.store.add(blob, file)).transpose()?;
-        lock(&self.unsynced).extend(stored);
+    pub(super) fn store(&self, content: CommittedContent, file: &Path) -> io::Result<()> {
+        let stored_path = content.blob().map(|blob| self.store.add(blob, file)).transpose()?;
+        lock(&self.unsynced_paths).extend(stored_path);
         Ok(())
     }
 
@@ -96,23 +100,27 @@ impl Backups {
     }
 
     pub(super) fn sync(&self) -> io::Result<()> {
-        let paths = std::mem::take(&mut *lock(&self.unsynced));
-        sync_files(paths.iter().filter(|path| !path.is_symlink())).and_then(|()| sync_folders_of(&paths))
+        let paths = std::mem::take(&mut *lock(&self.unsynced_paths));
+        sync_files(paths.iter().filter(|path| !path.is_symlink())).and_then(|()| sync_parent_dirs(&paths))
     }
 
-    /// Copies a new version, within the same limit as the snapshot, so that a local edit does not reach successors.
-    pub(super) fn protect(&self, blob: BlobId, file: &Path) {
-        let (mut copied, Ok(metadata)) = (lock(&self.copied_bytes), file.metadata()) else { return };
-        let total = *copied + metadata.len().max(MIN_FILE_BYTES);
-        if total <= MAX_STORED_BYTES && self.store.add_copy(blob, file).is_ok() {
-            *copied = total;
+    /// Copies a new version into the store, so that later local edits do not reach successors. Does nothing if the
+    /// copies would exceed the snapshot's size limit.
+    pub(super) fn copy_within_budget(&self, blob: BlobId, file: &Path) {
+        let (mut copied_bytes, Ok(metadata)) = (lock(&self.copied_bytes), file.metadata()) else { return };
+        let total_bytes = *copied_bytes + metadata.len().max(MIN_FILE_BYTES);
+        if total_bytes <= MAX_STORED_BYTES && self.store.add_copy(blob, file).is_ok() {
+            *copied_bytes = total_bytes;
         }
     }
 
-    fn original_at(&self, root: &Path, file: &Path) -> Option<BlobId> {
+    fn original_blob(&self, root: &Path, file: &Path) -> Option<BlobId> {
         let originals = self.originals.get_or_init(|| {
-            let snapshot = Snapshot::read(&self.directory).unwrap_or_default();
-            snapshot.originals().map(|it| ((at(root, it.path), it.bytes, it.mtime_ns), it.blob)).collect()
+            let snapshot = InputSnapshot::read(&self.batch_dir).unwrap_or_default();
+            snapshot
+                .original_files()
+                .map(|original| ((resolve_path(root, original.path), original.bytes, original.mtime_ns), original.blob))
+                .collect()
         });
         let metadata = file.symlink_metadata().ok().filter(|_| !originals.is_empty())?;
         let find = |path: PathBuf| originals.get(&(path, metadata.len(), mtime_ns(&metadata))).copied();

@@ -1,11 +1,13 @@
 //! Commits a task's changes to the project, whether they come from a command, a kernel or an earlier batch.
 //!
-//! All files are written under temporary names beside their destinations, and renamed once all are synced. After a crash,
-//! the next process repeats this from the stored result.
+//! Each file is first written to a temporary path next to its destination. Once all files are synced, they are renamed
+//! into place. After a crash, the next process repeats the commit from the stored result.
 //!
 //! - `unpack`: turns a command's result into a [`ChangeSet`].
-//! - `conflicts`: decides what happens to a file whose path is taken; `modes`: its permissions.
-//! - `backup`: saves what is replaced; `replace`: the rename, unless an edit comes first.
+//! - `conflicts`: decides what happens to a file whose destination already exists.
+//! - `modes`: computes the permissions of outputs.
+//! - `backup`: saves the files that are replaced.
+//! - `replace`: renames a file into place, unless the destination is edited concurrently.
 
 mod backup;
 mod conflicts;
@@ -22,325 +24,368 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use titan_collections::{SortedMap, SortedSet};
-use titan_config::paths::{at, folder_of, named, temporary_beside};
+use titan_config::paths::{error_with_path, parent_dir, resolve_path, sibling_temp_path};
 use titan_manager::journal::entry::MAX_ENTRY_FILES;
-use titan_manager::journal::{Entry, JobName, NoteKind, OutputNote, PlacedContent, PlacedFile, Remark};
+use titan_manager::journal::{
+    CommittedContent, CommittedFile, JobName, JournalEntry, OutputCaveat, OutputNote, OutputNoteKind,
+};
 use titan_proto::id::{JobId, TaskId};
-use titan_spec::paths::{bytes_of, path_of};
+use titan_spec::paths::{path_from_bytes, path_to_bytes};
 use titan_store::dir::BatchDir;
-use titan_store::disk::{sync_files, sync_folders_of};
-use titan_store::journal::Journal;
-use titan_store::leftovers::file_label;
-use titan_store::temporaries::Temporaries;
+use titan_store::disk::{sync_files, sync_parent_dirs};
+use titan_store::journal::BatchJournal;
+use titan_store::retained_files::file_label;
+use titan_store::temp_files::TempFileRegistry;
 use titan_store::versions;
 
 use crate::files::contents::content_at;
-use crate::files::{Committed, TaskFiles, listing};
+use crate::files::{CommittedVersions, TaskFiles, listing};
 use crate::reuse::{ReusedFile, ReusedResult};
-use backup::{Backups, Replaced};
-use conflicts::{Base, Decision, Judge, Planned};
+use backup::{OutputBackups, ReplacedFile};
+use conflicts::{BaseVersion, CommitDecision, ConflictResolver, PlannedDecision};
 use modes::ModeChange;
-use replace::{Observed, replace};
+use replace::{FileObservation, replace};
 
-/// Bytes of paths in one entry of the journal. The last path may go beyond it.
+/// Soft limit on the total length of the paths in one journal entry. The entry's last path may exceed it.
 const MAX_ENTRY_BYTES: usize = 256 << 10;
 
 /// Commits the changes of all tasks of a batch, one task at a time.
 #[derive(Debug)]
 pub struct Committer {
-    pub project: Project,
-    pub committed: Committed,
-    batch: String,
-    backups: Backups,
-    temporaries: Temporaries,
-    journal: Journal,
-    next_temporary: AtomicU64,
+    pub project: ProjectContext,
+    pub versions: CommittedVersions,
+    batch_id: String,
+    backups: OutputBackups,
+    temp_files: TempFileRegistry,
+    journal: BatchJournal,
+    next_temp_id: AtomicU64,
 }
 
-/// The destination of a batch's outputs.
+/// The project that a batch commits its outputs to, and the properties of the batch that affect commits.
 #[derive(Debug, Default)]
-pub struct Project {
+pub struct ProjectContext {
     /// The directory that local paths are relative to.
     pub root: PathBuf,
-    /// When the batch started. `None` on a host, where nobody edits files.
-    pub began_ms: Option<u64>,
+    /// When the batch started. `None` on a host, where there are no user edits to detect.
+    pub started_ms: Option<u64>,
     pub job_names: Vec<JobName>,
-    /// The jobs whose tasks have successors.
-    pub feeding: SortedSet<JobId>,
-    /// True if their outputs become shared inputs, which local edits must not affect.
+    pub jobs_with_successors: SortedSet<JobId>,
+    /// Whether the outputs of `jobs_with_successors` become shared inputs, which local edits must not affect.
     pub extends_snapshot: bool,
-    /// True if the batch is detached, so that successors get their files from its hosts.
+    /// Whether the outputs are downloaded from a detached batch, in which successors received their files on the hosts.
     pub is_download: bool,
 }
 
-impl Project {
-    /// Returns true for the partial copy that the manager of a detached batch has. Only successors read it.
+impl ProjectContext {
+    /// Returns `true` for the partial copy of the project on the manager of a detached batch. Only successor tasks read
+    /// that copy.
     fn is_on_host(&self) -> bool {
-        self.began_ms.is_none()
+        self.started_ms.is_none()
     }
 
     fn has_dependencies(&self) -> bool {
-        !self.feeding.is_empty()
+        !self.jobs_with_successors.is_empty()
     }
 }
 
-/// What one task has changed.
+/// The file changes made by one task.
 #[derive(Debug, Default)]
 pub struct ChangeSet {
-    pub files: Vec<NewFile>,
-    /// Empty directories, deletions and reused files: what is recorded, but needs no rename.
-    others: Vec<PlacedFile>,
-    /// The versions that the task was given of the paths that it has changed or deleted.
-    bases: SortedMap<PathBuf, Base>,
-    pub notes: Vec<(Vec<u8>, NoteKind)>,
+    pub files: Vec<StagedFile>,
+    /// Entries that are journaled but need no rename: empty directories, deletions and reused files.
+    journal_only_entries: Vec<CommittedFile>,
+    /// The version that the task received of each path that it changed or deleted.
+    bases: SortedMap<PathBuf, BaseVersion>,
+    pub notes: Vec<(Vec<u8>, OutputNoteKind)>,
 }
 
-/// A file or symlink under its temporary name.
+/// A file or symlink that has been written to a temporary path and is waiting to be renamed into place.
 #[derive(Debug)]
-pub struct NewFile {
-    pub temporary: PathBuf,
-    /// The local path, as messages and the journal have it.
+pub struct StagedFile {
+    pub temp_path: PathBuf,
+    /// The local path, as it appears in messages and in the journal.
     pub path: PathBuf,
-    /// The file that it replaces: the one at `path`, or the target of a symlink there.
+    /// The resolved path to rename the file to: `path` itself, or the target of a symlink at `path`.
     pub destination: PathBuf,
-    /// See [`PlacedFile::anchor`].
-    pub anchor: u32,
-    pub content: PlacedContent,
-    pub declared: Declared,
+    /// See [`CommittedFile::anchor_len`].
+    pub anchor_len: u32,
+    pub content: CommittedContent,
+    pub declaration: OutputDeclaration,
 }
 
-/// How the user has asked for an output.
+/// How the user declared an output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Declared {
+pub enum OutputDeclaration {
     ByName,
-    /// It matches a pattern, or is in a directory that is named.
+    /// The file matches a declared pattern, or is inside a declared directory.
     ByPattern,
-    /// `--sync` has found it.
-    No,
+    /// The file was detected by `--sync`.
+    Undeclared,
 }
 
 /// The outcome of a commit, as the journal records it.
 #[derive(Debug, Default)]
-pub struct Commit {
-    pub files: Vec<PlacedFile>,
-    pub notes: Vec<(Vec<u8>, NoteKind)>,
+pub struct CommitOutcome {
+    pub files: Vec<CommittedFile>,
+    pub notes: Vec<(Vec<u8>, OutputNoteKind)>,
 }
 
-impl Commit {
-    /// Returns true if every output is at its path.
-    pub fn is_whole(&self) -> bool {
-        !self.notes.iter().any(|(_, note)| matches!(note, NoteKind::Renamed { .. } | NoteKind::Unplaced { .. }))
+impl CommitOutcome {
+    /// Returns `true` if every output was committed at its own path, with none renamed or blocked.
+    pub fn is_complete(&self) -> bool {
+        !self
+            .notes
+            .iter()
+            .any(|(_, note)| matches!(note, OutputNoteKind::Renamed { .. } | OutputNoteKind::Blocked { .. }))
     }
 }
 
 impl Committer {
-    pub fn new(project: Project, committed: Committed, directory: &BatchDir) -> Self {
+    pub fn new(project: ProjectContext, versions: CommittedVersions, batch_dir: &BatchDir) -> Self {
         Self {
             project,
-            committed,
-            batch: directory.id().to_string(),
-            backups: Backups::new(directory.path()),
-            temporaries: directory.temporaries(),
-            journal: directory.journal().clone(),
-            next_temporary: AtomicU64::new(0),
+            versions,
+            batch_id: batch_dir.id().to_string(),
+            backups: OutputBackups::new(batch_dir.path()),
+            temp_files: batch_dir.temp_files(),
+            journal: batch_dir.journal().clone(),
+            next_temp_id: AtomicU64::new(0),
         }
     }
 
-    /// Commits the files in a command's result, which has passed `files::check`.
-    pub fn commit_result(&self, task: TaskId, result: &mut impl Read, files: &TaskFiles) -> io::Result<Commit> {
-        let mut unpacker = unpack::Unpacker::new(self, task, files);
-        let commit = unpacker.read(result).and_then(|changes| self.commit(task, changes));
-        commit.and_then(|commit| unpacker.finish_directories().map(|()| commit)).inspect_err(|_| unpacker.undo())
+    /// Commits the files in a command's result, which must already have passed `files::check`.
+    pub fn commit_result(&self, task: TaskId, result: &mut impl Read, files: &TaskFiles) -> io::Result<CommitOutcome> {
+        let mut unpacker = unpack::ResultUnpacker::new(self, task, files);
+        let outcome = unpacker.read(result).and_then(|changes| self.commit(task, changes));
+        outcome
+            .and_then(|outcome| unpacker.finish_directories().map(|()| outcome))
+            .inspect_err(|_| unpacker.roll_back())
     }
 
-    /// Commits the files of an earlier batch. Those that its later tasks have replaced are restored first.
-    pub fn commit_reused(&self, task: TaskId, reused: &ReusedResult, declarations: &TaskFiles) -> io::Result<Commit> {
-        // The earlier task has no remark about a directory that it has created.
-        let outputs = declarations.outputs.iter().filter(|_| declarations.has_declared_outputs());
-        let directories = outputs.filter(|output| at(&self.project.root, output.named()).is_dir());
-        let collections = directories.map(|output| (output.local_pattern(), Remark::Collection));
-        let remarks = reused.remarks.iter().cloned().chain(collections);
-        let notes = remarks.map(|(path, remark)| (path, NoteKind::Remark(remark))).collect();
+    /// Commits the result of an earlier batch, restoring any files that later tasks of that batch replaced.
+    pub fn commit_reused(
+        &self,
+        task: TaskId,
+        reused: &ReusedResult,
+        task_files: &TaskFiles,
+    ) -> io::Result<CommitOutcome> {
+        // The earlier task recorded no caveat for an output directory that it created itself.
+        let outputs = task_files.outputs.iter().filter(|_| task_files.has_declared_outputs());
+        let directories = outputs.filter(|output| resolve_path(&self.project.root, output.declared_path()).is_dir());
+        let collections = directories.map(|output| (output.local_pattern(), OutputCaveat::Collection));
+        let caveats = reused.caveats.iter().cloned().chain(collections);
+        let notes = caveats.map(|(path, caveat)| (path, OutputNoteKind::Caveat(caveat))).collect();
         let mut changes = ChangeSet { notes, ..ChangeSet::default() };
-        for &ReusedFile { ref file, attributes, ref stored } in &reused.files {
-            let path = path_of(&file.path).to_owned();
-            let anchor = file.anchor;
+        for &ReusedFile { ref file, attributes, restore_from: ref source } in &reused.files {
+            let path = path_from_bytes(&file.path).to_owned();
+            let anchor_len = file.anchor_len;
             let content = file.content;
-            let destination = at(&self.project.root, &path);
-            let logged = attributes.filter(|_| self.project.has_dependencies());
-            changes.notes.extend(logged.map(|it| (file.path.clone(), NoteKind::Attributes(it))));
-            let (Some(stored), Some(attributes)) = (stored, attributes) else {
+            let destination = resolve_path(&self.project.root, &path);
+            let journaled_attributes = attributes.filter(|_| self.project.has_dependencies());
+            changes.notes.extend(
+                journaled_attributes.map(|attributes| (file.path.clone(), OutputNoteKind::Attributes(attributes))),
+            );
+            let (Some(source), Some(attributes)) = (source, attributes) else {
                 self.store_for_successors(task, content, &destination)?;
-                changes.others.push(file.clone());
+                changes.journal_only_entries.push(file.clone());
                 continue;
             };
-            let current = content_at(&destination)?;
-            let temporary = self.temporary_for(&destination);
-            self.temporaries.make(&temporary, || versions::restore(stored, &temporary, attributes))?;
-            // The task that wrote the current version is likely to be reused next.
-            self.backups.store(current, &destination)?;
-            changes.bases.insert(path.clone(), Base { content: Some(current), metadata: None, mode: None });
-            changes.files.push(NewFile { temporary, path, destination, anchor, content, declared: Declared::ByName });
+            let current_content = content_at(&destination)?;
+            let temp_path = self.temp_path_for(&destination);
+            self.temp_files.create(&temp_path, || versions::restore(source, &temp_path, attributes))?;
+            // Save the current version, because the task that wrote it is likely to be reused next.
+            self.backups.store(current_content, &destination)?;
+            changes
+                .bases
+                .insert(path.clone(), BaseVersion { content: Some(current_content), size_and_mtime: None, mode: None });
+            changes.files.push(StagedFile {
+                temp_path,
+                path,
+                destination,
+                anchor_len,
+                content,
+                declaration: OutputDeclaration::ByName,
+            });
         }
         self.commit(task, changes)
     }
 
-    /// Renames the files into place. After an error, the old ones are still there unless the renaming had started.
-    pub fn commit(&self, task: TaskId, changes: ChangeSet) -> io::Result<Commit> {
-        let ChangeSet { files, others, bases, notes } = changes;
-        let mut commit = Commit { files: others, notes };
-        let mut place_all = || {
-            sync_files(files.iter().filter(|file| !file.content.is_symlink()).map(|file| &file.temporary))?;
-            let label = file_label(&self.batch, &self.project.job_names, task);
-            let mut judge = Judge::new(self, task, label, &files, &bases);
-            for (file, planned) in files.iter().zip(judge.plan()) {
-                let cannot = |error| named(&file.path, &error);
-                self.store_for_successors(task, file.content, &file.temporary).map_err(cannot)?;
-                let confirmed = judge.confirm(file, planned);
-                self.place(&mut judge, file, confirmed, &mut commit).map_err(cannot)?;
+    /// Renames the staged files into place. An error before the first rename leaves all old files intact.
+    pub fn commit(&self, task: TaskId, changes: ChangeSet) -> io::Result<CommitOutcome> {
+        let ChangeSet { files, journal_only_entries, bases, notes } = changes;
+        let mut outcome = CommitOutcome { files: journal_only_entries, notes };
+        let mut install_all = || {
+            sync_files(files.iter().filter(|file| !file.content.is_symlink()).map(|file| &file.temp_path))?;
+            let label = file_label(&self.batch_id, &self.project.job_names, task);
+            let mut resolver = ConflictResolver::new(self, task, label, &files, &bases);
+            for (file, planned) in files.iter().zip(resolver.plan()) {
+                let with_path = |error| error_with_path(&file.path, &error);
+                self.store_for_successors(task, file.content, &file.temp_path).map_err(with_path)?;
+                let confirmed = resolver.confirm(file, planned);
+                self.install(&mut resolver, file, confirmed, &mut outcome).map_err(with_path)?;
             }
             self.backups.sync()?;
-            sync_folders_of(files.iter().map(|file| &file.destination))
+            sync_parent_dirs(files.iter().map(|file| &file.destination))
         };
-        place_all().inspect_err(|_| files.iter().for_each(|file| self.discard(&file.temporary)))?;
-        Ok(commit)
+        install_all().inspect_err(|_| files.iter().for_each(|file| self.discard(&file.temp_path)))?;
+        Ok(outcome)
     }
 
-    fn place(
+    /// Carries out the decision for one staged file, and adds the result to `outcome`.
+    fn install(
         &self,
-        judge: &mut Judge<'_>,
-        file: &NewFile,
-        (decision, observed): Planned,
-        commit: &mut Commit,
+        resolver: &mut ConflictResolver<'_>,
+        file: &StagedFile,
+        (decision, observed): PlannedDecision,
+        outcome: &mut CommitOutcome,
     ) -> io::Result<()> {
-        let mut path = bytes_of(&file.path).to_vec();
+        let mut path = path_to_bytes(&file.path).to_vec();
         match decision {
-            Decision::Skip => {
-                if self.project.feeding.contains(&judge.task.job) {
-                    self.backups.store(file.content, &file.temporary)?;
+            CommitDecision::Skip => {
+                if self.project.jobs_with_successors.contains(&resolver.task.job) {
+                    self.backups.store(file.content, &file.temp_path)?;
                 }
-                fs::remove_file(&file.temporary)?;
+                fs::remove_file(&file.temp_path)?;
             }
-            Decision::Write { replaced, is_shared, stale_journals } => {
-                let saved = || stale_journals.iter().chain(&replaced);
-                saved().try_for_each(|replaced| self.backups.save(&self.project, replaced))?;
-                self.keep_local_mode(judge, file)?;
-                if !self.write(file, observed, &stale_journals)? {
-                    saved().for_each(|replaced| self.backups.unlink(&replaced.file));
-                    let decision = judge.decide_after_edit(file);
-                    return self.place(judge, file, (decision, observed), commit);
+            CommitDecision::Write { replaced, is_shared, stale_journals } => {
+                let files_to_back_up = || stale_journals.iter().chain(&replaced);
+                files_to_back_up().try_for_each(|replaced| self.backups.save(&self.project, replaced))?;
+                self.preserve_local_mode(resolver, file)?;
+                if !self.replace_with_journals(file, observed, &stale_journals)? {
+                    files_to_back_up().for_each(|replaced| self.backups.remove_hard_links(&replaced.resolved_path));
+                    let decision = resolver.decide_after_edit(file);
+                    return self.install(resolver, file, (decision, observed), outcome);
                 }
-                judge.note_written(file);
+                resolver.record_written(file);
                 for journal in stale_journals {
-                    let path = bytes_of(&journal.path).to_vec();
-                    commit.files.push(PlacedFile { path, anchor: file.anchor, content: PlacedContent::Deleted });
+                    let path = path_to_bytes(&journal.path).to_vec();
+                    outcome.files.push(CommittedFile {
+                        path,
+                        anchor_len: file.anchor_len,
+                        content: CommittedContent::Deleted,
+                    });
                 }
-                commit.notes.extend(is_shared.then(|| (path.clone(), NoteKind::Remark(Remark::Shared))));
+                outcome.notes.extend(is_shared.then(|| (path.clone(), OutputNoteKind::Caveat(OutputCaveat::Shared))));
             }
-            Decision::Rename { saved_as, taken, other } => {
-                let to = at(&self.project.root, &saved_as);
-                // The target of a symlink may be on another file system.
-                fs::rename(&file.temporary, &to).or_else(|_| {
-                    versions::copy(&file.temporary, &to).and_then(|()| fs::remove_file(&file.temporary))
+            CommitDecision::Rename { saved_as, conflicting_path, other_task } => {
+                let new_path = resolve_path(&self.project.root, &saved_as);
+                // Fall back to copying, because the target of a symlink may be on another file system.
+                fs::rename(&file.temp_path, &new_path).or_else(|_| {
+                    versions::copy_synced(&file.temp_path, &new_path).and_then(|()| fs::remove_file(&file.temp_path))
                 })?;
-                let [saved_as, taken] = [saved_as, taken].map(|path| bytes_of(&path).to_vec());
-                let original = std::mem::replace(&mut path, saved_as.clone());
-                commit.notes.push((original, NoteKind::Renamed { saved_as, taken, other }));
+                let [saved_as, conflicting_path] =
+                    [saved_as, conflicting_path].map(|path| path_to_bytes(&path).to_vec());
+                let original_path = std::mem::replace(&mut path, saved_as.clone());
+                outcome.notes.push((original_path, OutputNoteKind::Renamed { saved_as, conflicting_path, other_task }));
             }
         }
-        self.temporaries.forget(&file.temporary);
-        commit.files.push(PlacedFile { path, anchor: file.anchor, content: file.content });
+        self.temp_files.unregister(&file.temp_path);
+        outcome.files.push(CommittedFile { path, anchor_len: file.anchor_len, content: file.content });
         Ok(())
     }
 
-    /// Gives a file the mode of the one that it replaces, with the task's changes, as an edit in place would.
-    fn keep_local_mode(&self, judge: &Judge<'_>, file: &NewFile) -> io::Result<()> {
-        let ((PlacedContent::File(blob), change @ Some(_)) | (PlacedContent::UnchangedInput(blob), change)) =
-            (file.content, judge.mode_change(file))
+    /// Sets a staged file's mode to that of the file it replaces, plus the task's changes, as an in-place edit would.
+    fn preserve_local_mode(&self, resolver: &ConflictResolver<'_>, file: &StagedFile) -> io::Result<()> {
+        let ((CommittedContent::File(blob), change @ Some(_)) | (CommittedContent::UnchangedInput(blob), change)) =
+            (file.content, resolver.mode_change(file))
         else {
             return Ok(());
         };
-        let Some(local) = file.destination.symlink_metadata().ok().filter(Metadata::is_file) else { return Ok(()) };
-        let local = listing::attributes(&local).mode;
-        let change = change.unwrap_or(ModeChange::none(local));
-        let mode = change.apply(local);
-        // The project's file then no longer is the version that successors get.
-        if mode != change.after && self.project.feeding.contains(&judge.task.job) {
-            self.backups.store_copy(blob, &file.temporary)?;
+        let Some(local_metadata) = file.destination.symlink_metadata().ok().filter(Metadata::is_file) else {
+            return Ok(());
+        };
+        let local_mode = listing::attributes(&local_metadata).mode;
+        let change = change.unwrap_or(ModeChange::unchanged(local_mode));
+        let mode = change.apply(local_mode);
+        // With a different mode, the project's file cannot serve as the version that successors receive.
+        if mode != change.after && self.project.jobs_with_successors.contains(&resolver.task.job) {
+            self.backups.store_copy(blob, &file.temp_path)?;
         }
-        // Some file systems have no modes.
-        let _ = fs::set_permissions(&file.temporary, Permissions::from_mode(mode));
+        // Some file systems do not support modes.
+        let _ = fs::set_permissions(&file.temp_path, Permissions::from_mode(mode));
         Ok(())
     }
 
-    /// Removes the journals and then replaces the destination. If that has been edited, restores them and returns false.
-    fn write(&self, file: &NewFile, observed: Observed, journals: &[Replaced]) -> io::Result<bool> {
-        let Some((journal, others)) = journals.split_first() else {
-            return replace(&file.temporary, &file.destination, observed);
+    /// Removes the stale database `journals`, and then replaces the file's destination.
+    ///
+    /// If the destination was edited concurrently, restores the journals and returns `false`.
+    fn replace_with_journals(
+        &self,
+        file: &StagedFile,
+        observed: FileObservation,
+        journals: &[ReplacedFile],
+    ) -> io::Result<bool> {
+        let Some((journal, remaining_journals)) = journals.split_first() else {
+            return replace(&file.temp_path, &file.destination, observed);
         };
-        let moved = self.temporary_for(&journal.file);
-        self.temporaries.make(&moved, || fs::rename(&journal.file, &moved))?;
-        let is_written = self.write(file, observed, others);
-        if !matches!(is_written, Ok(true)) {
-            fs::rename(&moved, &journal.file)?;
+        let parked_path = self.temp_path_for(&journal.resolved_path);
+        self.temp_files.create(&parked_path, || fs::rename(&journal.resolved_path, &parked_path))?;
+        let result = self.replace_with_journals(file, observed, remaining_journals);
+        if !matches!(result, Ok(true)) {
+            fs::rename(&parked_path, &journal.resolved_path)?;
         }
-        self.discard(&moved);
-        is_written
+        self.discard(&parked_path);
+        result
     }
 
-    fn store_for_successors(&self, task: TaskId, content: PlacedContent, path: &Path) -> io::Result<()> {
+    fn store_for_successors(&self, task: TaskId, content: CommittedContent, path: &Path) -> io::Result<()> {
         match content {
-            _ if !self.project.feeding.contains(&task.job) => {}
+            _ if !self.project.jobs_with_successors.contains(&task.job) => {}
             _ if content.is_symlink() => self.backups.store(content, path)?,
-            PlacedContent::File(blob) | PlacedContent::UnchangedInput(blob) if self.project.extends_snapshot => {
-                self.backups.protect(blob, path);
+            CommittedContent::File(blob) | CommittedContent::UnchangedInput(blob) if self.project.extends_snapshot => {
+                self.backups.copy_within_budget(blob, path);
             }
             _ => {}
         }
         Ok(())
     }
 
-    /// Makes a commit visible to later tasks and to the summary. Returns the journal entries that restore it.
-    pub fn publish(&self, task: TaskId, commit: &Commit) -> Vec<Entry> {
-        let mut versions = self.committed.lock();
-        let notes = commit.notes.iter().cloned().map(|(path, kind)| OutputNote { task, path, kind });
-        let mut entries: Vec<Entry> = notes.filter(|note| versions.add_note(note)).map(Entry::Output).collect();
-        versions.add_files(task, &commit.files);
-        let mut part = Vec::new();
-        let mut bytes = 0;
-        for file in &commit.files {
-            bytes += file.path.len();
-            part.push(file.clone());
-            if bytes > MAX_ENTRY_BYTES || part.len() >= MAX_ENTRY_FILES {
-                entries.push(Entry::Placed { task, files: std::mem::take(&mut part) });
-                bytes = 0;
+    /// Makes a commit visible to later tasks and to the summary. Returns the journal entries needed to recover it.
+    pub fn publish(&self, task: TaskId, outcome: &CommitOutcome) -> Vec<JournalEntry> {
+        let mut versions = self.versions.lock();
+        let notes = outcome.notes.iter().cloned().map(|(path, kind)| OutputNote { task, path, kind });
+        let mut entries: Vec<JournalEntry> =
+            notes.filter(|note| versions.add_note(note)).map(JournalEntry::Output).collect();
+        versions.add_files(task, &outcome.files);
+        let mut chunk = Vec::new();
+        let mut chunk_bytes = 0;
+        for file in &outcome.files {
+            chunk_bytes += file.path.len();
+            chunk.push(file.clone());
+            if chunk_bytes > MAX_ENTRY_BYTES || chunk.len() >= MAX_ENTRY_FILES {
+                entries.push(JournalEntry::FilesCommitted { task, files: std::mem::take(&mut chunk) });
+                chunk_bytes = 0;
             }
         }
-        entries.push(Entry::Placed { task, files: part });
+        entries.push(JournalEntry::FilesCommitted { task, files: chunk });
         entries
     }
 
-    /// Publishes a commit and logs it.
-    pub fn record(&self, task: TaskId, commit: &Commit) {
-        self.journal.write(self.publish(task, commit), None);
+    /// Publishes a commit and writes it to the journal.
+    pub fn publish_and_journal(&self, task: TaskId, outcome: &CommitOutcome) {
+        self.journal.write(self.publish(task, outcome), None);
     }
 
-    fn temporary_for(&self, destination: &Path) -> PathBuf {
-        temporary_beside(destination, &self.batch, &format!("-{}", self.next_temporary.fetch_add(1, Ordering::Relaxed)))
+    fn temp_path_for(&self, destination: &Path) -> PathBuf {
+        sibling_temp_path(
+            destination,
+            &self.batch_id,
+            &format!("-{}", self.next_temp_id.fetch_add(1, Ordering::Relaxed)),
+        )
     }
 
-    fn discard(&self, temporary: &Path) {
-        let _ = fs::remove_file(temporary);
-        self.temporaries.forget(temporary);
+    fn discard(&self, temp_path: &Path) {
+        let _ = fs::remove_file(temp_path);
+        self.temp_files.unregister(temp_path);
     }
 }
 
-/// Returns the file that a program would write if it opened `path`: a symlink stands for its target, even a missing one.
+/// Returns the file that a program would write by opening `path`. Symlinks are followed, even dangling ones.
 pub fn follow_symlink(path: &Path) -> PathBuf {
-    let Ok(target) = fs::read_link(path).map(|target| folder_of(path).join(target)) else { return path.to_owned() };
+    let Ok(target) = fs::read_link(path).map(|target| parent_dir(path).join(target)) else { return path.to_owned() };
     match fs::canonicalize(path) {
         Ok(file) if file.is_file() => file,
-        Err(_) if target.symlink_metadata().is_err() && folder_of(&target).is_dir() => target,
+        Err(_) if target.symlink_metadata().is_err() && parent_dir(&target).is_dir() => target,
         _ => path.to_owned(),
     }
 }

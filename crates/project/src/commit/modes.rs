@@ -1,13 +1,13 @@
-//! The permissions that outputs get in the project.
+//! Computes the permissions that outputs get in the project.
 
 use titan_agent::files::archive::UMASK;
 use titan_proto::files::DEFAULT_MODES;
 
-use super::Declared;
+use super::OutputDeclaration;
 
-/// Permissions that a host may give: not set-user-id and its like. This user's umask applies to them as it does to
-/// those of a local program's files.
-pub(super) const MODES: u32 = 0o777;
+/// The mode bits that a host may set, which exclude setuid, setgid and the sticky bit. The local umask applies to them,
+/// as it does to the files of a local program.
+pub(super) const PERMISSION_BITS: u32 = 0o777;
 
 /// The permissions of an input before and after a task.
 #[derive(Debug, Clone, Copy)]
@@ -17,71 +17,80 @@ pub(super) struct ModeChange {
 }
 
 impl ModeChange {
-    pub(super) fn none(mode: u32) -> Self {
+    pub(super) fn unchanged(mode: u32) -> Self {
         Self { before: mode, after: mode }
     }
 
-    /// The umask applies only to the permissions that the task has added.
-    pub(super) fn between(before: u32, sent: u32) -> Self {
-        let is_default = is_host_default(before, sent);
-        Self { before, after: sent & (!*UMASK | if is_default { 0 } else { before }) }
+    /// Creates the change from `before` to the mode that the host sent. The umask applies only to the permissions that
+    /// the task added.
+    pub(super) fn from_sent_mode(before: u32, sent_mode: u32) -> Self {
+        let is_default = is_host_default(before, sent_mode);
+        Self { before, after: sent_mode & (!*UMASK | if is_default { 0 } else { before }) }
     }
 
-    pub(super) fn is_none(self) -> bool {
+    pub(super) fn is_unchanged(self) -> bool {
         self.before == self.after
     }
 
-    /// Returns true if a change on the host has no effect here, because the two umasks differ. That is right if the task
-    /// has created the file anew, and wrong after a `chmod`.
-    pub(super) fn is_masked(self, sent: u32) -> bool {
-        self.is_none() && is_host_default(self.before, sent)
+    /// Returns `true` if the mode changed on the host, but the local umask cancels the change.
+    ///
+    /// Ignoring the change is correct if the task recreated the file, but wrong if it ran `chmod`.
+    pub(super) fn is_masked(self, sent_mode: u32) -> bool {
+        self.is_unchanged() && is_host_default(self.before, sent_mode)
     }
 
-    /// Changes the same bits in the mode of a local file.
+    /// Applies the changed bits to the mode of a local file.
     pub(super) fn apply(self, mode: u32) -> u32 {
-        let changed = self.before ^ self.after;
-        (mode & !changed) | (self.after & changed)
+        let changed_bits = self.before ^ self.after;
+        (mode & !changed_bits) | (self.after & changed_bits)
     }
 }
 
-fn is_host_default(before: u32, sent: u32) -> bool {
-    sent != before && DEFAULT_MODES.contains(&sent)
+fn is_host_default(before: u32, sent_mode: u32) -> bool {
+    sent_mode != before && DEFAULT_MODES.contains(&sent_mode)
 }
 
-/// Returns the permissions for a file that was made with `made_with` on its host. As when a program overwrites an
-/// existing file, they grant no read or write access that the replaced file denied, and a declared output with the
-/// default mode stays executable. An undeclared file may be that of an independent task.
-pub(super) fn mode_for(replaced: Option<u32>, made_with: u32, declared: Declared) -> u32 {
-    let Some(before) = replaced else {
-        return made_with & !*UMASK;
+/// Returns the local permissions for a file that has `sent_mode` on its host.
+///
+/// As when a program overwrites an existing file, the result grants no read or write access that the replaced file
+/// denied, and a declared output with the default mode stays executable. An undeclared file does not inherit the
+/// execute bits, because the replaced file may belong to an independent task.
+pub(super) fn output_mode(replaced_mode: Option<u32>, sent_mode: u32, declaration: OutputDeclaration) -> u32 {
+    let Some(before) = replaced_mode else {
+        return sent_mode & !*UMASK;
     };
-    let may_run = (before & 0o444) >> 2;
-    let inherited = if made_with == 0o666 && declared != Declared::No { before & 0o111 } else { 0 };
-    (made_with | inherited) & (before | may_run | 0o700) & !*UMASK
+    let executable_bits = (before & 0o444) >> 2;
+    let inherited_bits =
+        if sent_mode == 0o666 && declaration != OutputDeclaration::Undeclared { before & 0o111 } else { 0 };
+    (sent_mode | inherited_bits) & (before | executable_bits | 0o700) & !*UMASK
 }
 
 /// The mode that a local directory gets.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct DirectoryMode {
     pub(super) mode: u32,
-    /// False if the same task could have left another mode in a local run.
+    /// `false` if a local run of the same task could have produced a different mode.
     pub(super) is_certain: bool,
 }
 
 impl DirectoryMode {
-    /// `change` is known if the task was given the directory.
+    /// Computes a directory's new mode. `change` is `Some` if the task received the directory as input.
     ///
-    /// A mode does not show which `chmod` has produced it. So unless the task has started from the `local` mode, the
-    /// directory gets the permissions that both have. The owner loses none, or the next run could not write.
-    pub(super) fn new(local: u32, change: Option<ModeChange>, sent: u32) -> Self {
-        let is_local = |mode: u32| mode & 0o077 == local & 0o077;
+    /// The final mode does not reveal which `chmod` produced it. Unless the task started from `local_mode`, the
+    /// directory therefore gets the intersection of both modes. The owner never loses permissions, because the next run
+    /// must be able to write.
+    pub(super) fn new(local_mode: u32, change: Option<ModeChange>, sent_mode: u32) -> Self {
+        let matches_local = |mode: u32| mode & 0o077 == local_mode & 0o077;
         let (mode, is_certain) = match change {
-            Some(change) if change.is_none() => (local, !change.is_masked(sent)),
-            Some(change) if is_local(change.before) => (change.apply(local), true),
-            Some(change) => (local & (change.after | !MODES), is_local(change.after)),
-            None => (local & (sent | !MODES), sent == MODES || is_local(sent & (local | !*UMASK))),
+            Some(change) if change.is_unchanged() => (local_mode, !change.is_masked(sent_mode)),
+            Some(change) if matches_local(change.before) => (change.apply(local_mode), true),
+            Some(change) => (local_mode & (change.after | !PERMISSION_BITS), matches_local(change.after)),
+            None => (
+                local_mode & (sent_mode | !PERMISSION_BITS),
+                sent_mode == PERMISSION_BITS || matches_local(sent_mode & (local_mode | !*UMASK)),
+            ),
         };
-        Self { mode: mode | (local & 0o700), is_certain }
+        Self { mode: mode | (local_mode & 0o700), is_certain }
     }
 }
 

@@ -9,124 +9,131 @@ use std::sync::{Arc, Mutex};
 
 use titan_collections::SortedMap;
 use titan_config::paths;
-use titan_config::values::split::{Chunk, Splitting};
+use titan_config::values::split::{InputChunk, SplitRules};
 use titan_platform::sync::lock;
-use titan_proto::command::STDIN_CHUNK;
-use titan_proto::files::{Content, Entry, EntryKind};
+use titan_proto::command::STDIN_CHUNK_PATH;
+use titan_proto::files::{ContentSource, FileEntry, FileEntryKind};
 use titan_spec::paths::FileVersion;
-use titan_store::intake::has_discarded;
+use titan_store::saved_pipe::overlaps_hole;
 
 use super::InputError;
-use super::contents::{HashedFile, Listing, ListingBuilder, hash_range};
-use super::listing::Stamp;
+use super::contents::{BlobSource, InputListing, InputListingBuilder, hash_range};
+use super::listing::FileStamp;
 
-/// A task's chunk.
+/// The chunk of a split file that a task reads from stdin.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TaskChunk {
     /// The split file, relative to the batch's root.
     pub path: PathBuf,
-    pub position: Position,
+    pub position: ChunkPosition,
 }
 
-/// Where a chunk is in its file.
+/// The location of a chunk within its file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Position {
-    /// In the saved input of a pipe.
-    InPipe(Chunk),
-    /// In a file that must not have changed since it was split.
-    InFile(Chunk, FileVersion),
-    /// One of `count` parts of a file that is split when the first part is needed: another job may create it.
-    Part { index: usize, count: u64, rules: Splitting },
+pub enum ChunkPosition {
+    /// A range of the stored copy of piped input.
+    InPipe(InputChunk),
+    /// A range of a file that must not have changed since it was split.
+    InFile(InputChunk, FileVersion),
+    /// One of `count` parts of a file. The file is split lazily, because another job may create it.
+    Part { index: usize, count: u64, rules: SplitRules },
 }
 
-/// How the agent and the batch need a chunk described.
+/// Options for [`TaskChunk::describe`].
 #[derive(Debug, Clone, Copy)]
-pub struct Purpose {
-    /// The agent reads the file directly.
+pub struct ChunkOptions {
+    /// Whether the agent is local, and reads the file directly.
     pub is_local: bool,
-    /// The content is part of the task's identity.
-    pub identifies: bool,
-    /// No attempt of the task can have finished before.
+    /// Whether the content must be hashed for the task's identity.
+    pub needs_identity: bool,
+    /// Whether this is the task's first attempt, so that its input cannot have been discarded yet.
     pub is_first_attempt: bool,
 }
 
-/// The files that have been divided into parts.
+/// Caches the chunk boundaries of lazily split files.
 #[derive(Debug, Default)]
-pub struct Divisions(Mutex<SortedMap<PathBuf, Vec<Division>>>);
+pub struct SplitCache(Mutex<SortedMap<PathBuf, Vec<CachedSplit>>>);
 
 #[derive(Debug)]
-struct Division {
-    rules: Splitting,
+struct CachedSplit {
+    rules: SplitRules,
     version: FileVersion,
-    chunks: Arc<[Chunk]>,
+    chunks: Arc<[InputChunk]>,
 }
 
 impl TaskChunk {
-    /// Lists the header and the body of the chunk. This blocks.
-    pub fn describe(&self, root: &Path, divisions: &Divisions, purpose: Purpose) -> Result<Listing, InputError> {
-        let path: Arc<Path> = paths::at(root, &self.path).into();
+    /// Lists the header and the body of the chunk. Performs blocking I/O.
+    pub fn describe(
+        &self,
+        root: &Path,
+        split_cache: &SplitCache,
+        options: ChunkOptions,
+    ) -> Result<InputListing, InputError> {
+        let path: Arc<Path> = paths::resolve_path(root, &self.path).into();
         let cannot_read = |error| InputError::unreadable(&self.path, error);
         let file = File::open(&path).map_err(cannot_read)?;
         let metadata = file.metadata().map_err(cannot_read)?;
         let (chunk, stamp) = match &self.position {
-            Position::InPipe(chunk) => {
-                if chunk.body.end > metadata.len() || (!purpose.is_first_attempt && has_discarded(&file, &chunk.body)) {
+            ChunkPosition::InPipe(chunk) => {
+                if chunk.body.end > metadata.len() || (!options.is_first_attempt && overlaps_hole(&file, &chunk.body)) {
                     return Err(InputError::Discarded(chunk.body.clone()));
                 }
                 (chunk.clone(), None)
             }
-            Position::InFile(chunk, version) => {
-                version.check(&self.path, &metadata)?;
-                (chunk.clone(), Some(Stamp::of(&metadata)))
+            ChunkPosition::InFile(chunk, version) => {
+                version.ensure_unchanged(&self.path, &metadata)?;
+                (chunk.clone(), Some(FileStamp::from_metadata(&metadata)))
             }
-            Position::Part { index, count, rules } => {
-                let chunks = divisions.divide(&self.path, &file, &metadata, rules, *count)?;
-                (chunks[*index].clone(), Some(Stamp::of(&metadata)))
+            ChunkPosition::Part { index, count, rules } => {
+                let chunks = split_cache.get_or_split(&self.path, &file, &metadata, rules, *count)?;
+                (chunks[*index].clone(), Some(FileStamp::from_metadata(&metadata)))
             }
         };
-        // The agent compares the time after reading, unless it is 0.
+        // The agent verifies the modification time after reading. A value of 0 disables that check.
         let mtime_ns = stamp.map_or(0, |_| metadata.mtime().saturating_mul(1_000_000_000) + metadata.mtime_nsec());
-        let mut listing = ListingBuilder::default();
+        let mut listing = InputListingBuilder::default();
         for range in [0..chunk.header_bytes, chunk.body] {
             let Range { start: offset, end } = range;
             let bytes = end - offset;
-            let is_hashed = purpose.identifies || !purpose.is_local;
+            let is_hashed = options.needs_identity || !options.is_local;
             let blob = is_hashed.then(|| hash_range(&file, range)).transpose().map_err(cannot_read)?;
-            let content = match blob.filter(|_| !purpose.is_local) {
+            let content = match blob.filter(|_| !options.is_local) {
                 Some(blob) => {
-                    listing.offer(blob, HashedFile { path: Arc::clone(&path), offset, bytes, stamp, store: None });
-                    Content::Blob(blob)
+                    listing.add_source(blob, BlobSource { path: Arc::clone(&path), offset, bytes, stamp, store: None });
+                    ContentSource::Blob(blob)
                 }
-                None => Content::LocalRange { path: path.as_os_str().as_bytes().to_vec(), offset },
+                None => ContentSource::LocalRange { path: path.as_os_str().as_bytes().to_vec(), offset },
             };
-            let kind = EntryKind::File { bytes, content };
-            listing.add(Entry { place: STDIN_CHUNK.to_vec(), mode: 0, mtime_ns, kind }, blob);
+            let kind = FileEntryKind::File { bytes, content };
+            listing.add(FileEntry { path: STDIN_CHUNK_PATH.to_vec(), mode: 0, mtime_ns, kind }, blob);
         }
         Ok(listing.finish())
     }
 }
 
-impl Divisions {
-    fn divide(
+impl SplitCache {
+    fn get_or_split(
         &self,
         path: &Path,
         file: &File,
         metadata: &Metadata,
-        rules: &Splitting,
+        rules: &SplitRules,
         count: u64,
-    ) -> Result<Arc<[Chunk]>, InputError> {
+    ) -> Result<Arc<[InputChunk]>, InputError> {
         // The lock is held while the file is scanned, so that the other tasks wait for this result.
-        let mut divisions = lock(&self.0);
-        let of_file = divisions.entry(path.to_owned()).or_default();
-        if let Some(known) = of_file.iter().find(|known| known.rules == *rules && known.chunks.len() as u64 == count) {
-            known.version.check(path, metadata)?;
-            return Ok(Arc::clone(&known.chunks));
+        let mut splits = lock(&self.0);
+        let file_splits = splits.entry(path.to_owned()).or_default();
+        if let Some(cached) =
+            file_splits.iter().find(|cached| cached.rules == *rules && cached.chunks.len() as u64 == count)
+        {
+            cached.version.ensure_unchanged(path, metadata)?;
+            return Ok(Arc::clone(&cached.chunks));
         }
         let chunks = file.try_clone().and_then(|file| rules.divide(file, metadata.len(), count));
-        let chunks: Arc<[Chunk]> = chunks.map_err(|error| InputError::unreadable(path, error))?.into();
-        of_file.push(Division {
+        let chunks: Arc<[InputChunk]> = chunks.map_err(|error| InputError::unreadable(path, error))?.into();
+        file_splits.push(CachedSplit {
             rules: rules.clone(),
-            version: FileVersion::of(metadata),
+            version: FileVersion::from_metadata(metadata),
             chunks: Arc::clone(&chunks),
         });
         Ok(chunks)

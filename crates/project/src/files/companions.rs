@@ -1,32 +1,38 @@
-//! Recognizes by their names the files that are valid only together, such as a database and its journal.
+//! Recognizes *companion files* by name: files that are valid only together, such as a database and its journal.
 
 use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use titan_proto::files::JOURNAL_SUFFIXES;
-use titan_spec::paths::{bytes_of, path_of};
+use titan_proto::files::DATABASE_JOURNAL_SUFFIXES;
+use titan_spec::paths::{path_from_bytes, path_to_bytes};
 
-/// Returns the path that a file belongs to if the same task has written both: `a.bam` for `a.bam.bai`.
+/// Returns the main file that `path` would be a companion of, such as `a.bam` for `a.bam.bai`.
+///
+/// The result is meaningful only if the same task wrote both files.
 pub(crate) fn main_file(path: &Path) -> Option<&Path> {
-    let path = bytes_of(path);
+    let path = path_to_bytes(path);
     let (main, suffix) = path.split_at(path.iter().rposition(|byte| !byte.is_ascii_alphanumeric())?);
-    // A number or a single letter is more likely to be the task's value.
-    let is_word = matches!(suffix, [b'.' | b'-', first, _, ..] if first.is_ascii_alphabetic());
-    (is_word && !main.ends_with(b"/")).then(|| path_of(main))
+    // A suffix that is a number or a single letter is more likely a task parameter than an extension.
+    let is_extension = matches!(suffix, [b'.' | b'-', first, _, ..] if first.is_ascii_alphabetic());
+    (is_extension && !main.ends_with(b"/")).then(|| path_from_bytes(main))
 }
 
 /// Returns the paths that the journals of a database would have.
-pub(crate) fn journals(database: &Path) -> [PathBuf; 4] {
-    JOURNAL_SUFFIXES.map(|suffix| path_of(&[bytes_of(database), suffix.as_bytes()].concat()).to_owned())
+pub(crate) fn journal_paths(database: &Path) -> [PathBuf; 4] {
+    DATABASE_JOURNAL_SUFFIXES
+        .map(|suffix| path_from_bytes(&[path_to_bytes(database), suffix.as_bytes()].concat()).to_owned())
 }
 
-/// Returns the path of the database, if this is that of a journal.
-pub(crate) fn database(journal: &Path) -> Option<&Path> {
-    JOURNAL_SUFFIXES.iter().find_map(|suffix| bytes_of(journal).strip_suffix(suffix.as_bytes())).map(path_of)
+/// Returns the path of the database that `journal` belongs to, or `None` if it is not named like a journal.
+pub(crate) fn database_path(journal: &Path) -> Option<&Path> {
+    DATABASE_JOURNAL_SUFFIXES
+        .iter()
+        .find_map(|suffix| path_to_bytes(journal).strip_suffix(suffix.as_bytes()))
+        .map(path_from_bytes)
 }
 
-/// Returns true if a file has the signature of SQLite or DuckDB.
+/// Returns `true` if a file starts with the signature of SQLite or DuckDB.
 pub(crate) fn is_database(path: &Path) -> bool {
     let mut header = [0; 16];
     path.is_file()
@@ -34,8 +40,9 @@ pub(crate) fn is_database(path: &Path) -> bool {
         && (header == *b"SQLite format 3\0" || header[8..12] == *b"DUCK")
 }
 
-/// Returns the suffixes and paths of the journals without which a file would lack data.
+/// Returns the suffix and path of each existing journal of the database at `path`. The database is incomplete without
+/// them.
 pub(super) fn existing_journals(path: &Path) -> impl Iterator<Item = (&'static [u8], PathBuf)> {
-    let candidates = JOURNAL_SUFFIXES.map(str::as_bytes).into_iter().zip(journals(path));
+    let candidates = DATABASE_JOURNAL_SUFFIXES.map(str::as_bytes).into_iter().zip(journal_paths(path));
     candidates.filter(|(_, journal)| journal.is_file() && is_database(path))
 }

@@ -1,22 +1,23 @@
-//! Why the inputs of tasks cannot be listed, read or stored.
+//! Errors from listing, reading or storing the inputs of tasks.
 
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use titan_config::values::split::shown_range;
+use titan_config::values::split::format_range;
 use titan_config::{Diagnostic, Error};
 use titan_spec::glob::ExcludeError;
-use titan_spec::paths::{FileChanged, UnreadableInput, bytes_of, shown};
+use titan_spec::paths::{FileChanged, UnreadableInput, path_to_bytes, printable_path};
 
 use super::project::{IGNORE_FILE, MAX_FILES};
 
-/// A `String` is the printable text of a path.
+/// An error with a task's inputs. All `String` fields are printable paths.
 #[derive(Debug, thiserror::Error)]
 pub enum InputError {
-    /// `was_found`: a directory or a pattern led to the path, so another process has just renamed or removed it.
+    /// `was_discovered` is set if the path came from a directory listing or a glob, which means that another process
+    /// has just renamed or removed it.
     #[error("input '{path}' does not exist on the local machine")]
-    Missing { path: String, was_found: bool },
+    Missing { path: String, was_discovered: bool },
     #[error(transparent)]
     Unreadable(UnreadableInput),
     #[error("input '{0}' does not match any file")]
@@ -24,12 +25,12 @@ pub enum InputError {
     #[error("input '{0}' is not a regular file, directory or symlink")]
     SpecialFile(String),
     #[error("input '{link}' is a symlink to '{target}', which is outside the uploaded files")]
-    OuterLink { link: String, target: String },
-    #[error("input '{}' changed during the upload", shown(bytes_of(.0)))]
+    ExternalSymlink { link: String, target: String },
+    #[error("input '{}' changed during the upload", printable_path(path_to_bytes(.0)))]
     Changed(PathBuf),
     #[error(transparent)]
     ChangedSinceSplit(#[from] FileChanged),
-    #[error("bytes {} of the input are no longer stored", shown_range(.0))]
+    #[error("bytes {} of the input are no longer stored", format_range(.0))]
     Discarded(Range<u64>),
     #[error("the agent requested data past the end of an input file")]
     PastEnd,

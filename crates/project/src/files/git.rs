@@ -1,14 +1,14 @@
-//! What git tracks and ignores.
+//! Finds the files that git tracks and ignores.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::{fs, io};
 
 use ignore::gitignore::gitconfig_excludes_path;
-use titan_spec::paths::path_of;
+use titan_spec::paths::path_from_bytes;
 
-/// The character classes that git knows and the `ignore` crate does not.
-const CLASSES: [(&str, &str); 6] = [
+/// The character classes that git supports and the `ignore` crate does not, with their expansions.
+const POSIX_CLASSES: [(&str, &str); 6] = [
     ("[:alnum:]", "0-9A-Za-z"),
     ("[:alpha:]", "A-Za-z"),
     ("[:digit:]", "0-9"),
@@ -26,35 +26,37 @@ pub enum GitError {
 }
 
 /// A repository, worktree or submodule.
-pub(super) struct Repository {
+pub(super) struct GitRepository {
     git_directory: PathBuf,
 }
 
-impl Repository {
-    /// Returns the repository whose top-level directory this is.
-    pub(super) fn at(directory: &Path) -> Option<Self> {
-        let git = Some(directory.join(".git")).filter(|git| git.exists())?;
-        let pointer = fs::read(&git).unwrap_or_default();
-        let elsewhere = pointer.strip_prefix(b"gitdir:").map(|path| directory.join(path_of(path.trim_ascii())));
-        Some(Self { git_directory: elsewhere.unwrap_or(git) })
+impl GitRepository {
+    /// Returns the repository whose top-level directory is `directory`, if any.
+    pub(super) fn open(directory: &Path) -> Option<Self> {
+        let dot_git = Some(directory.join(".git")).filter(|dot_git| dot_git.exists())?;
+        let gitfile = fs::read(&dot_git).unwrap_or_default();
+        let linked_dir =
+            gitfile.strip_prefix(b"gitdir:").map(|path| directory.join(path_from_bytes(path.trim_ascii())));
+        Some(Self { git_directory: linked_dir.unwrap_or(dot_git) })
     }
 
-    /// Returns the ignore files outside the working tree, the weakest first.
+    /// Returns the ignore files outside the working tree, in order of increasing precedence.
     pub(super) fn exclude_files(&self) -> impl Iterator<Item = PathBuf> {
-        let common = fs::read(self.git_directory.join("commondir")).unwrap_or_default();
-        let own = self.git_directory.join(path_of(common.trim_ascii())).join("info/exclude");
-        gitconfig_excludes_path().into_iter().chain([own])
+        let common_dir = fs::read(self.git_directory.join("commondir")).unwrap_or_default();
+        let repository_excludes =
+            self.git_directory.join(path_from_bytes(common_dir.trim_ascii())).join("info/exclude");
+        gitconfig_excludes_path().into_iter().chain([repository_excludes])
     }
 
-    /// Returns the tracked paths below a directory of the working tree, relative to it.
-    pub(super) fn tracked(&self, directory: &Path) -> Result<Vec<Vec<u8>>, GitError> {
+    /// Returns the tracked paths under `directory`, relative to that directory.
+    pub(super) fn tracked_paths(&self, directory: &Path) -> Result<Vec<Vec<u8>>, GitError> {
         if !self.git_directory.join("index").exists() {
             return Ok(Vec::new());
         }
         let mut git = Command::new("git");
-        // The configuration of a downloaded repository must not start a program.
+        // Disable `core.fsmonitor`, so that the configuration of an untrusted repository cannot run a program.
         git.args(["-c", "core.fsmonitor=", "ls-files", "-z"]).current_dir(directory).stdin(Stdio::null());
-        // A hook has these set for its own repository.
+        // When Titan runs in a git hook, these variables point to the hook's repository.
         git.env_remove("GIT_DIR").env_remove("GIT_WORK_TREE").env_remove("GIT_INDEX_FILE");
         let output = git.output()?;
         if !output.status.success() {
@@ -66,7 +68,7 @@ impl Repository {
 
 /// Translates a line of a `.gitignore` for the `ignore` crate, which would read braces as alternatives.
 pub(super) fn translate_pattern(line: &str) -> String {
-    let line = CLASSES.iter().fold(line.to_owned(), |line, (class, range)| line.replace(class, range));
+    let line = POSIX_CLASSES.iter().fold(line.to_owned(), |line, (class, range)| line.replace(class, range));
     let mut pattern = String::new();
     let mut is_escaped = false;
     for character in line.chars() {

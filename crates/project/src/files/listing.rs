@@ -1,6 +1,10 @@
-//! Finds the files, folders and links that declared inputs mean. A link that is named itself is followed. A link within
-//! a folder stays a link, if it stays within what is sent. Others may write there meanwhile: files that titan's own
-//! tasks are about to leave are nobody's input, and if something that was found is gone again, all is looked at anew.
+//! Expands declared inputs into files, directories and symlinks.
+//!
+//! A symlink that is declared directly is followed. A symlink inside a declared directory is preserved, provided that
+//! its target is within the uploaded files.
+//!
+//! Other processes may write to the directories during a scan. Titan's own temporary output files are skipped, and the
+//! scan restarts if a discovered file disappears.
 
 use std::ffi::OsStr;
 use std::fs::{self, Metadata};
@@ -11,250 +15,285 @@ use std::time::{Duration, SystemTime};
 use std::{io, thread};
 
 use serde::{Deserialize, Serialize};
-use titan_agent::files::archive::inner_target;
+use titan_agent::files::archive::relative_symlink_target;
 use titan_collections::{SortedMap, SortedSet};
-use titan_config::paths::{at, folder_of, is_temporary};
-use titan_manager::journal::Attributes;
+use titan_config::paths::{is_temp_file_name, parent_dir, resolve_path};
+use titan_manager::journal::FileAttributes;
 use titan_platform::timestamps;
-use titan_proto::files::{parents, stays_inside, time_of};
+use titan_proto::files::{is_safe_symlink, parent_dirs, time_from_unix_nanos};
 use titan_spec::glob::expand;
-use titan_spec::paths::{Input, path_of, shown};
+use titan_spec::paths::{DeclaredInput, path_from_bytes, printable_path};
 
 use super::InputError;
 use super::companions::existing_journals;
 
-/// A file that changed less than this long before it was read may change again without a new timestamp.
+/// Timestamp resolution assumed if a file's time has a sub-millisecond part. A file that changed more recently than
+/// this can change again without getting a new timestamp.
 const FINE_RESOLUTION_NS: i64 = 20_000_000;
+/// Timestamp resolution assumed if a file's time is a whole number of milliseconds.
 const COARSE_RESOLUTION_NS: i64 = 2_000_000_000;
 
-/// A file, folder or link that is to be in a task's folder.
+/// A local file, directory or symlink to copy into a task directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Local {
-    /// Place in the task's folder.
-    pub place: Vec<u8>,
-    /// Absolute path on this machine.
-    pub path: PathBuf,
+pub struct InputFile {
+    /// The path relative to the task directory.
+    pub task_path: Vec<u8>,
+    /// The absolute path on this machine.
+    pub local_path: PathBuf,
     pub mode: u32,
     pub mtime_ns: i64,
-    pub kind: LocalKind,
+    pub kind: InputFileKind,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum LocalKind {
-    File { stamp: Stamp },
-    Folder,
-    Link { target: Vec<u8> },
+pub enum InputFileKind {
+    File { stamp: FileStamp },
+    Directory,
+    Symlink { target: Vec<u8> },
 }
 
-/// State of a file, which tells whether it is still as it was.
+/// The metadata used to detect whether a file has changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Stamp {
+pub struct FileStamp {
     device: u64,
     inode: u64,
     pub bytes: u64,
+    /// The status change time (`ctime`).
     pub(crate) changed_ns: i64,
 }
 
-/// What happens to a symlink that points outside the listed files.
+/// How to handle a symlink that points outside the listed files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum OuterLinks {
-    Refuse,
-    /// It is sent with an absolute target, which may exist on the host too.
+enum ExternalSymlinkPolicy {
+    Reject,
+    /// Send the symlink with an absolute target, which may exist on the host too.
     Keep,
 }
 
-impl Local {
-    /// Describes a path without following it. Returns `None` for a special file.
-    pub(super) fn new(place: Vec<u8>, path: PathBuf, metadata: &Metadata) -> io::Result<Option<Self>> {
+impl InputFile {
+    /// Describes a path without following symlinks. Returns `None` for a special file.
+    pub(super) fn new(task_path: Vec<u8>, local_path: PathBuf, metadata: &Metadata) -> io::Result<Option<Self>> {
         let kind = if metadata.is_dir() {
-            LocalKind::Folder
+            InputFileKind::Directory
         } else if metadata.is_symlink() {
-            let target = fs::read_link(&path)?;
-            let root =
-                path.ancestors().nth(parents(&place).count() + 1).filter(|_| path.ends_with(OsStr::from_bytes(&place)));
-            let target = match root.and_then(|root| inner_target(root, &place, &target)) {
-                Some(inner) => inner,
-                None if stays_inside(&place, target.as_os_str().as_bytes()) => target.into_os_string().into_vec(),
-                None => folder_of(&path).join(target).into_os_string().into_vec(),
+            let target = fs::read_link(&local_path)?;
+            let root = local_path
+                .ancestors()
+                .nth(parent_dirs(&task_path).count() + 1)
+                .filter(|_| local_path.ends_with(OsStr::from_bytes(&task_path)));
+            let target = match root.and_then(|root| relative_symlink_target(root, &task_path, &target)) {
+                Some(relative_target) => relative_target,
+                None if is_safe_symlink(&task_path, target.as_os_str().as_bytes()) => {
+                    target.into_os_string().into_vec()
+                }
+                None => parent_dir(&local_path).join(target).into_os_string().into_vec(),
             };
-            LocalKind::Link { target }
+            InputFileKind::Symlink { target }
         } else if metadata.is_file() {
-            LocalKind::File { stamp: Stamp::of(metadata) }
+            InputFileKind::File { stamp: FileStamp::from_metadata(metadata) }
         } else {
             return Ok(None);
         };
-        Ok(Some(Self { place, path, mode: metadata.mode() & 0o7777, mtime_ns: mtime_ns(metadata), kind }))
+        Ok(Some(Self { task_path, local_path, mode: metadata.mode() & 0o7777, mtime_ns: mtime_ns(metadata), kind }))
     }
 
-    /// Returns true for a symlink whose target is not among the files that are sent.
-    pub fn is_outer_link(&self) -> bool {
-        matches!(&self.kind, LocalKind::Link { target } if !stays_inside(&self.place, target))
+    /// Returns `true` for a symlink whose target is outside the uploaded files.
+    pub fn is_external_symlink(&self) -> bool {
+        matches!(&self.kind, InputFileKind::Symlink { target } if !is_safe_symlink(&self.task_path, target))
     }
 }
 
-impl Stamp {
-    pub(crate) fn of(data: &Metadata) -> Self {
-        let changed_ns = nanos(data.ctime(), data.ctime_nsec());
-        Self { device: data.dev(), inode: data.ino(), bytes: data.len(), changed_ns }
+impl FileStamp {
+    pub(crate) fn from_metadata(metadata: &Metadata) -> Self {
+        let changed_ns = to_nanos(metadata.ctime(), metadata.ctime_nsec());
+        Self { device: metadata.dev(), inode: metadata.ino(), bytes: metadata.len(), changed_ns }
     }
 
-    /// Returns true if any write from now on changes the stamp of the file, so that it can stand for a hash.
-    pub(crate) fn reveals_writes(self, path: &Path) -> bool {
+    /// Returns `true` if any future write is certain to change the file's stamp, so that its hash can be cached by
+    /// stamp.
+    pub(crate) fn detects_writes(self, path: &Path) -> bool {
         let resolution = if self.changed_ns % 1_000_000 == 0 { COARSE_RESOLUTION_NS } else { FINE_RESOLUTION_NS };
         #[expect(clippy::disallowed_methods, reason = "file times follow the system clock")]
         let now = SystemTime::now();
-        time_of(self.changed_ns.saturating_add(resolution)) < now && !timestamps::can_miss_writes(path)
+        time_from_unix_nanos(self.changed_ns.saturating_add(resolution)) < now && !timestamps::can_miss_writes(path)
     }
 }
 
-pub(crate) fn attributes(metadata: &Metadata) -> Attributes {
-    Attributes { mode: metadata.mode() & 0o777, mtime_ns: mtime_ns(metadata) }
+pub(crate) fn attributes(metadata: &Metadata) -> FileAttributes {
+    FileAttributes { mode: metadata.mode() & 0o777, mtime_ns: mtime_ns(metadata) }
 }
 
-/// Returns the modification time as entries have it.
+/// Returns the modification time in nanoseconds since the Unix epoch.
 pub(crate) fn mtime_ns(metadata: &Metadata) -> i64 {
-    nanos(metadata.mtime(), metadata.mtime_nsec())
+    to_nanos(metadata.mtime(), metadata.mtime_nsec())
 }
 
-fn nanos(seconds: i64, nanos: i64) -> i64 {
-    seconds.saturating_mul(1_000_000_000).saturating_add(nanos)
+fn to_nanos(seconds: i64, subsec_nanos: i64) -> i64 {
+    seconds.saturating_mul(1_000_000_000).saturating_add(subsec_nanos)
 }
 
-/// Most looks at inputs while others rename what is there.
-const MAX_LOOKS: u32 = 20;
-/// Time between two looks.
-const LOOK_SPAN: Duration = Duration::from_millis(5);
+/// Maximum number of scans of inputs that are being renamed concurrently.
+const MAX_SCAN_ATTEMPTS: u32 = 20;
+const RESCAN_DELAY: Duration = Duration::from_millis(5);
 
-/// Returns everything that these inputs name, each place once, in the order of the places: a folder before what is in it.
-/// Fails if something isn't there, or can't be sent.
-pub fn list(root: &Path, inputs: &[Input]) -> Result<Vec<Local>, InputError> {
-    look_again(|| list_once(root, inputs, OuterLinks::Refuse))
+/// Lists all files that `inputs` refer to, deduplicated and sorted by task path, so that each directory precedes its
+/// contents.
+///
+/// Fails if an input is missing or cannot be uploaded.
+pub fn list(root: &Path, inputs: &[DeclaredInput]) -> Result<Vec<InputFile>, InputError> {
+    retry_scan(|| list_once(root, inputs, ExternalSymlinkPolicy::Reject))
 }
 
-/// Does what [`list`] does for the inputs that all tasks share, where a symlink may point anywhere.
-pub(crate) fn list_shared(root: &Path, inputs: &[Input]) -> Result<Vec<Local>, InputError> {
-    look_again(|| list_once(root, inputs, OuterLinks::Keep))
+/// Like [`list`], but for shared inputs, whose symlinks may point anywhere.
+pub(crate) fn list_shared(root: &Path, inputs: &[DeclaredInput]) -> Result<Vec<InputFile>, InputError> {
+    retry_scan(|| list_once(root, inputs, ExternalSymlinkPolicy::Keep))
 }
 
-/// Does what [`list`] does in a place where others write all the time. Only what is there now and was there `span` ago
-/// is returned, since files that are about to be renamed aren't there for long.
-pub fn list_settled(root: &Path, inputs: &[Input], span: Duration) -> Result<Vec<Local>, InputError> {
-    let before: SortedSet<Vec<u8>> = list(root, inputs)?.into_iter().map(|local| local.place).collect();
-    thread::sleep(span);
-    let mut now = list(root, inputs)?;
-    now.retain(|local| before.contains(&local.place));
-    Ok(now)
+/// Like [`list`], but for directories that are being written continuously.
+///
+/// Returns only the files that are present in two scans `settle_delay` apart. This excludes short-lived files that are
+/// about to be renamed.
+pub fn list_settled(
+    root: &Path,
+    inputs: &[DeclaredInput],
+    settle_delay: Duration,
+) -> Result<Vec<InputFile>, InputError> {
+    let initial_paths: SortedSet<Vec<u8>> = list(root, inputs)?.into_iter().map(|file| file.task_path).collect();
+    thread::sleep(settle_delay);
+    let mut current = list(root, inputs)?;
+    current.retain(|file| initial_paths.contains(&file.task_path));
+    Ok(current)
 }
 
-/// Repeats a look until nothing has moved meanwhile, a bounded number of times.
-fn look_again<T>(mut look: impl FnMut() -> Result<T, InputError>) -> Result<T, InputError> {
-    for _ in 1..MAX_LOOKS {
-        match look() {
-            Err(InputError::Missing { was_found: true, .. }) => thread::sleep(LOOK_SPAN),
-            looked => return looked,
+/// Repeats `scan` while discovered files keep disappearing, up to [`MAX_SCAN_ATTEMPTS`] times.
+fn retry_scan<T>(mut scan: impl FnMut() -> Result<T, InputError>) -> Result<T, InputError> {
+    for _ in 1..MAX_SCAN_ATTEMPTS {
+        match scan() {
+            Err(InputError::Missing { was_discovered: true, .. }) => thread::sleep(RESCAN_DELAY),
+            result => return result,
         }
     }
-    look()
+    scan()
 }
 
-/// Returns the paths on this machine that these inputs mean.
-pub fn named_paths(root: &Path, inputs: &[Input]) -> Result<Vec<PathBuf>, InputError> {
-    let mut named = Vec::new();
+/// Returns the local paths that `inputs` refer to, including the journals of databases. Directories are not expanded.
+pub fn resolve_inputs(root: &Path, inputs: &[DeclaredInput]) -> Result<Vec<PathBuf>, InputError> {
+    let mut resolved = Vec::new();
     for input in inputs {
-        named.extend(paths(root, input)?.iter().map(|text| at(root, path_of(text))));
+        resolved.extend(
+            expand_input(root, input)?.iter().map(|source_path| resolve_path(root, path_from_bytes(source_path))),
+        );
     }
-    Ok(named.iter().flat_map(|path| existing_journals(path)).map(|(_, journal)| journal).chain(named.clone()).collect())
+    Ok(resolved
+        .iter()
+        .flat_map(|path| existing_journals(path))
+        .map(|(_, journal)| journal)
+        .chain(resolved.clone())
+        .collect())
 }
 
-fn list_once(root: &Path, inputs: &[Input], links: OuterLinks) -> Result<Vec<Local>, InputError> {
-    let mut walk = Walk { links, found: SortedMap::new() };
+fn list_once(
+    root: &Path,
+    inputs: &[DeclaredInput],
+    symlink_policy: ExternalSymlinkPolicy,
+) -> Result<Vec<InputFile>, InputError> {
+    let mut walker = InputWalker { symlink_policy, files: SortedMap::new() };
     for input in inputs {
-        for text in paths(root, input)? {
-            let place = place_of(input, &text);
-            // A link that a person names stands for what it leads to.
-            let path = fs::canonicalize(at(root, OsStr::from_bytes(&text)));
-            let path = path.map_err(|error| missing(&text, error, input.is_glob))?;
+        for source_path in expand_input(root, input)? {
+            let task_path = task_path_of(input, &source_path);
+            // A symlink that the user declared directly is followed.
+            let path = fs::canonicalize(resolve_path(root, OsStr::from_bytes(&source_path)));
+            let path = path.map_err(|error| to_input_error(&source_path, error, input.is_glob))?;
             for (suffix, journal) in existing_journals(&path) {
-                walk.add(&journal, &[&text, suffix].concat(), [&place, suffix].concat(), true)?;
+                walker.add(&journal, &[&source_path, suffix].concat(), [&task_path, suffix].concat(), true)?;
             }
-            walk.add(&path, &text, place, input.is_glob)?;
+            walker.add(&path, &source_path, task_path, input.is_glob)?;
         }
     }
-    Ok(walk.found.into_values().collect())
+    Ok(walker.files.into_values().collect())
 }
 
-/// Returns how many files these are, and their bytes.
-pub fn total(locals: &[Local]) -> (usize, u64) {
-    let bytes = locals.iter().filter_map(|local| match &local.kind {
-        LocalKind::File { stamp } => Some(stamp.bytes),
+/// Returns the number of regular files in `files`, and their total size.
+pub fn count_files_and_bytes(files: &[InputFile]) -> (usize, u64) {
+    let bytes = files.iter().filter_map(|file| match &file.kind {
+        InputFileKind::File { stamp } => Some(stamp.bytes),
         _ => None,
     });
     (bytes.clone().count(), bytes.sum())
 }
 
-/// Returns the place in a task's folder of a path that an input means.
-pub(super) fn place_of(input: &Input, text: &[u8]) -> Vec<u8> {
-    match &input.place {
-        None => text[input.anchor.min(text.len())..].to_vec(),
-        Some(place) if !input.is_glob => place.clone(),
-        Some(folder) => {
-            let name = text.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1);
-            [folder, &b"/"[..], &text[name..]].concat()
+/// Returns the task path of `source_path`, which is one of the local paths that `input` matches.
+pub(super) fn task_path_of(input: &DeclaredInput, source_path: &[u8]) -> Vec<u8> {
+    match &input.destination {
+        None => source_path[input.prefix_len.min(source_path.len())..].to_vec(),
+        Some(task_path) if !input.is_glob => task_path.clone(),
+        Some(directory) => {
+            let name_start = source_path.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1);
+            [directory, &b"/"[..], &source_path[name_start..]].concat()
         }
     }
 }
 
-fn missing(text: &[u8], error: io::Error, was_found: bool) -> InputError {
+fn to_input_error(source_path: &[u8], error: io::Error, was_discovered: bool) -> InputError {
     match error.kind() {
-        io::ErrorKind::NotFound => InputError::Missing { path: shown(text), was_found },
-        _ => InputError::unreadable(path_of(text), error),
+        io::ErrorKind::NotFound => InputError::Missing { path: printable_path(source_path), was_discovered },
+        _ => InputError::unreadable(path_from_bytes(source_path), error),
     }
 }
 
-/// Returns the paths that an input means.
-fn paths(root: &Path, input: &Input) -> Result<Vec<Vec<u8>>, InputError> {
+/// Returns the local paths that `input` matches.
+fn expand_input(root: &Path, input: &DeclaredInput) -> Result<Vec<Vec<u8>>, InputError> {
     if !input.is_glob {
-        return Ok(vec![input.text.clone()]);
+        return Ok(vec![input.local_path.clone()]);
     }
-    // The part before the anchor keeps its length, so that the place can be cut off.
-    let found = expand(root, &input.text);
-    if found.is_empty() {
-        return Err(InputError::NoMatch(shown(&input.text)));
+    // Expansion preserves the length of the input's prefix, so `task_path_of` can strip it from each match.
+    let matches = expand(root, &input.local_path);
+    if matches.is_empty() {
+        return Err(InputError::NoMatch(printable_path(&input.local_path)));
     }
-    Ok(found)
+    Ok(matches)
 }
 
-struct Walk {
-    links: OuterLinks,
-    found: SortedMap<Vec<u8>, Local>,
+struct InputWalker {
+    symlink_policy: ExternalSymlinkPolicy,
+    files: SortedMap<Vec<u8>, InputFile>,
 }
 
-impl Walk {
-    /// Adds what is at a path, and all below it. `was_found`: a folder or a pattern led there, and nobody has named it.
-    fn add(&mut self, path: &Path, text: &[u8], place: Vec<u8>, was_found: bool) -> Result<(), InputError> {
-        let missing = |error| missing(text, error, was_found);
-        let data = fs::symlink_metadata(path).map_err(missing)?;
-        let Some(local) = Local::new(place, path.to_owned(), &data).map_err(missing)? else {
-            return Err(InputError::SpecialFile(shown(text)));
+impl InputWalker {
+    /// Adds `path` and, recursively, its contents.
+    ///
+    /// `was_discovered` is set if the path came from a directory listing or a glob, rather than being declared
+    /// directly.
+    fn add(
+        &mut self,
+        path: &Path,
+        source_path: &[u8],
+        task_path: Vec<u8>,
+        was_discovered: bool,
+    ) -> Result<(), InputError> {
+        let to_error = |error| to_input_error(source_path, error, was_discovered);
+        let metadata = fs::symlink_metadata(path).map_err(to_error)?;
+        let Some(file) = InputFile::new(task_path, path.to_owned(), &metadata).map_err(to_error)? else {
+            return Err(InputError::SpecialFile(printable_path(source_path)));
         };
-        if self.links == OuterLinks::Refuse && local.is_outer_link() {
-            let link = shown(text);
-            let target = shown(fs::read_link(path).map_err(missing)?.as_os_str().as_bytes());
-            return Err(InputError::OuterLink { link, target });
+        if self.symlink_policy == ExternalSymlinkPolicy::Reject && file.is_external_symlink() {
+            let link = printable_path(source_path);
+            let target = printable_path(fs::read_link(path).map_err(to_error)?.as_os_str().as_bytes());
+            return Err(InputError::ExternalSymlink { link, target });
         }
-        if local.kind == LocalKind::Folder {
-            for entry in fs::read_dir(path).map_err(missing)? {
-                let name = entry.map_err(missing)?.file_name();
-                let below = |of: &[u8]| {
-                    if of.is_empty() { name.as_bytes().to_vec() } else { [of, b"/", name.as_bytes()].concat() }
+        if file.kind == InputFileKind::Directory {
+            for entry in fs::read_dir(path).map_err(to_error)? {
+                let name = entry.map_err(to_error)?.file_name();
+                let child_path = |parent: &[u8]| {
+                    if parent.is_empty() { name.as_bytes().to_vec() } else { [parent, b"/", name.as_bytes()].concat() }
                 };
-                if !is_temporary(name.as_bytes()) {
-                    self.add(&path.join(&name), &below(text), below(&local.place), true)?;
+                if !is_temp_file_name(name.as_bytes()) {
+                    self.add(&path.join(&name), &child_path(source_path), child_path(&file.task_path), true)?;
                 }
             }
         }
-        if !local.place.is_empty() {
-            self.found.insert(local.place.clone(), local);
+        if !file.task_path.is_empty() {
+            self.files.insert(file.task_path.clone(), file);
         }
         Ok(())
     }
@@ -266,90 +305,103 @@ mod tests {
 
     use super::*;
 
-    fn folder() -> tempfile::TempDir {
-        let folder = tempfile::tempdir().unwrap();
-        fs::create_dir_all(folder.path().join("d/e")).unwrap();
+    fn sample_dir() -> tempfile::TempDir {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir_all(dir.path().join("d/e")).unwrap();
         for name in ["a.txt", "b.txt", ".hidden.txt", "d/c.txt", "d/e/f.txt", "odd[1].txt"] {
-            fs::write(folder.path().join(name), name).unwrap();
+            fs::write(dir.path().join(name), name).unwrap();
         }
-        folder
+        dir
     }
 
-    fn places(root: &Path, text: &str, is_glob: bool) -> Result<Vec<String>, String> {
-        let input = Input::new(text.as_bytes(), is_glob).unwrap();
-        let found = list(root, &[input]).map_err(|error| error.to_string())?;
-        Ok(found.into_iter().map(|local| String::from_utf8(local.place).unwrap()).collect())
+    fn task_paths(root: &Path, input: DeclaredInput) -> Result<Vec<String>, String> {
+        let files = list(root, &[input]).map_err(|error| error.to_string())?;
+        Ok(files.into_iter().map(|file| String::from_utf8(file.task_path).unwrap()).collect())
     }
 
-    #[test]
-    fn files_folders_and_patterns_are_found() {
-        let folder = folder();
-        let root = folder.path();
-        assert_eq!(places(root, "a.txt", false).unwrap(), ["a.txt"]);
-        assert_eq!(places(root, "d", false).unwrap(), ["d", "d/c.txt", "d/e", "d/e/f.txt"]);
-        assert_eq!(places(root, "*.txt", true).unwrap(), ["a.txt", "b.txt", "odd[1].txt"]);
-        assert_eq!(places(root, "**/*.txt", true).unwrap(), ["a.txt", "b.txt", "d/c.txt", "d/e/f.txt", "odd[1].txt"]);
-        assert_eq!(places(root, "d/*/f*", true).unwrap(), ["d/e/f.txt"]);
-        assert_eq!(places(root, "odd[1].txt", false).unwrap(), ["odd[1].txt"]);
-        assert_eq!(places(root, "odd\\[1\\].*", true).unwrap(), ["odd[1].txt"]);
-        let anchored = format!("{}/./d/*.txt", root.display());
-        assert_eq!(places(Path::new("/"), &anchored, true).unwrap(), ["d/c.txt"]);
+    fn literal(path: &str) -> DeclaredInput {
+        DeclaredInput::new(path.as_bytes(), false).unwrap()
+    }
+
+    fn glob(pattern: &str) -> DeclaredInput {
+        DeclaredInput::new(pattern.as_bytes(), true).unwrap()
     }
 
     #[test]
-    fn what_isnt_there_is_told() {
-        let folder = folder();
+    fn lists_files_directories_and_globs() {
+        let dir = sample_dir();
+        let root = dir.path();
+        assert_eq!(task_paths(root, literal("a.txt")).unwrap(), ["a.txt"]);
+        assert_eq!(task_paths(root, literal("d")).unwrap(), ["d", "d/c.txt", "d/e", "d/e/f.txt"]);
+        assert_eq!(task_paths(root, glob("*.txt")).unwrap(), ["a.txt", "b.txt", "odd[1].txt"]);
         assert_eq!(
-            places(folder.path(), "no.txt", false).unwrap_err(),
+            task_paths(root, glob("**/*.txt")).unwrap(),
+            ["a.txt", "b.txt", "d/c.txt", "d/e/f.txt", "odd[1].txt"]
+        );
+        assert_eq!(task_paths(root, glob("d/*/f*")).unwrap(), ["d/e/f.txt"]);
+        assert_eq!(task_paths(root, literal("odd[1].txt")).unwrap(), ["odd[1].txt"]);
+        assert_eq!(task_paths(root, glob("odd\\[1\\].*")).unwrap(), ["odd[1].txt"]);
+        let anchored = format!("{}/./d/*.txt", root.display());
+        assert_eq!(task_paths(Path::new("/"), glob(&anchored)).unwrap(), ["d/c.txt"]);
+    }
+
+    #[test]
+    fn missing_input_is_reported() {
+        let dir = sample_dir();
+        assert_eq!(
+            task_paths(dir.path(), literal("no.txt")).unwrap_err(),
             "input 'no.txt' does not exist on the local machine"
         );
-        assert_eq!(places(folder.path(), "no*", true).unwrap_err(), "input 'no*' does not match any file");
+        assert_eq!(task_paths(dir.path(), glob("no*")).unwrap_err(), "input 'no*' does not match any file");
     }
 
     #[test]
-    fn what_another_task_is_about_to_leave_is_nobodys_input() {
-        let folder = folder();
-        let root = folder.path();
+    fn temporary_output_files_are_not_listed() {
+        let dir = sample_dir();
+        let root = dir.path();
         for target in ["d/04.png", "d/e/f.txt", "a.txt"] {
-            fs::write(titan_config::paths::temporary_beside(&root.join(target), "yp4a", "-0-1"), "half").unwrap();
+            fs::write(titan_config::paths::sibling_temp_path(&root.join(target), "yp4a", "-0-1"), "half").unwrap();
         }
-        assert_eq!(places(root, "d", false).unwrap(), ["d", "d/c.txt", "d/e", "d/e/f.txt"]);
-        assert_eq!(places(root, ".*", true).unwrap(), [".hidden.txt"]);
-        assert_eq!(places(root, "d/.*", true).unwrap_err(), "input 'd/.*' does not match any file");
+        assert_eq!(task_paths(root, literal("d")).unwrap(), ["d", "d/c.txt", "d/e", "d/e/f.txt"]);
+        assert_eq!(task_paths(root, glob(".*")).unwrap(), [".hidden.txt"]);
+        assert_eq!(task_paths(root, glob("d/.*")).unwrap_err(), "input 'd/.*' does not match any file");
     }
 
     #[test]
-    fn while_others_rename_what_is_there_it_is_looked_at_again_and_not_for_ever() {
-        let moved = |was_found| InputError::Missing { path: "gone".to_owned(), was_found };
-        let mut looks = 0;
-        let found = look_again(|| {
-            looks += 1;
-            if looks < 4 { Err(moved(true)) } else { Ok(looks) }
+    fn concurrent_rename_triggers_bounded_rescans() {
+        let missing_error = |was_discovered| InputError::Missing { path: "gone".to_owned(), was_discovered };
+        let mut attempts = 0;
+        let result = retry_scan(|| {
+            attempts += 1;
+            if attempts < 4 { Err(missing_error(true)) } else { Ok(attempts) }
         });
-        assert_eq!(found.unwrap(), 4);
-        for (has_moved, expected) in [(true, MAX_LOOKS), (false, 1)] {
-            let mut looks = 0;
-            let refused = look_again(|| -> Result<(), InputError> {
-                looks += 1;
-                Err(moved(has_moved))
+        assert_eq!(result.unwrap(), 4);
+        for (was_discovered, expected) in [(true, MAX_SCAN_ATTEMPTS), (false, 1)] {
+            let mut attempts = 0;
+            let result = retry_scan(|| -> Result<(), InputError> {
+                attempts += 1;
+                Err(missing_error(was_discovered))
             });
-            assert_eq!((refused.unwrap_err().to_string(), looks), (moved(has_moved).to_string(), expected));
+            assert_eq!(
+                (result.unwrap_err().to_string(), attempts),
+                (missing_error(was_discovered).to_string(), expected)
+            );
         }
     }
 
     #[test]
-    fn links_stay_links_within_a_folder_and_are_followed_where_they_are_named() {
-        let folder = folder();
-        let root = folder.path();
+    fn symlinks_are_followed_only_when_declared() {
+        let dir = sample_dir();
+        let root = dir.path();
         symlink("c.txt", root.join("d/link")).unwrap();
         symlink("/etc/passwd", root.join("named")).unwrap();
-        let found = list(root, &[Input::new(b"d", false).unwrap()]).unwrap();
-        let link = found.iter().find(|local| local.place == b"d/link").unwrap();
-        assert_eq!(link.kind, LocalKind::Link { target: b"c.txt".to_vec() });
-        let found = list(root, &[Input::new(b"named", false).unwrap()]).unwrap();
-        assert!(matches!(found[0].kind, LocalKind::File { .. }));
+        let files = list(root, &[literal("d")]).unwrap();
+        let link = files.iter().find(|file| file.task_path == b"d/link").unwrap();
+        assert_eq!(link.kind, InputFileKind::Symlink { target: b"c.txt".to_vec() });
+        let files = list(root, &[literal("named")]).unwrap();
+        assert!(matches!(files[0].kind, InputFileKind::File { .. }));
         symlink("../../x", root.join("d/out")).unwrap();
-        let refusal = places(root, "d", false).unwrap_err();
-        assert_eq!(refusal, "input 'd/out' is a symlink to '../../x', which is outside the uploaded files");
+        let error = task_paths(root, literal("d")).unwrap_err();
+        assert_eq!(error, "input 'd/out' is a symlink to '../../x', which is outside the uploaded files");
     }
 }

@@ -1,58 +1,63 @@
-//! Local files of tasks: their inputs and their outputs.
+//! Tracks the local input and output files of tasks.
 //!
 //! # Layout
-//! - this file: the files of one task. `error`: why inputs cannot be read.
-//! - [`listing`]: expands declared inputs into files, directories and links; `implied`: the directories above those.
-//! - [`project`]: lists a project directory for `--sync`; `git`: what git tracks and ignores.
-//! - [`chunk`]: the part of a split file that is a task's stdin.
-//! - `committed`: the version that each task has written of each path.
-//! - `view`: the versions that a task gets.
-//! - `report`: how the project differs from the result of a local run; `stale`: finds older files among the outputs.
-//! - `companions`: which files belong together.
-//! - `contents`: hashes files and reads chunks of them.
-//! - `check`: checks that a host sends only the declared outputs.
+//!
+//! - [`listing`]: expands declared inputs into files, directories and symlinks.
+//! - [`implied_dirs`]: adds the parent directories of inputs and outputs.
+//! - [`project`]: lists a project directory for `--sync`.
+//! - `git`: finds the files that git tracks and ignores.
+//! - [`chunk`]: describes the chunk of a split file that becomes a task's stdin.
+//! - [`contents`]: hashes input files, and reads ranges of them for upload.
+//! - `version_index`: indexes the version of each path that each task wrote.
+//! - [`view`]: selects the versions that a task receives.
+//! - [`check`]: verifies that a host sends only the declared outputs.
+//! - `companions`: recognizes files that are valid only together.
+//! - `report`: summarizes how the project differs from the result of a local run.
+//! - `stale`: finds older files among the outputs.
+//! - `error`: errors from listing and reading inputs.
 
 pub mod check;
 pub mod chunk;
-mod committed;
 pub(crate) mod companions;
 pub mod contents;
 mod error;
 mod git;
-pub mod implied;
+pub mod implied_dirs;
 pub mod listing;
 pub mod project;
 mod report;
 mod stale;
+mod version_index;
 pub mod view;
 
 use titan_proto::id::JobId;
 
-pub use committed::{Author, Committed, Location};
 pub use error::InputError;
-pub use report::{Conflict, OutputReport};
-use titan_spec::paths::{Input, Output};
+pub use report::{OutputConflict, OutputReport};
+use titan_spec::paths::{DeclaredInput, DeclaredOutput};
+pub use version_index::{CommittedVersions, FileAuthor, VersionLocation};
 
-/// The files of one task, or of all tasks of a job.
+/// The declared inputs and outputs of one task, or of all tasks of a job.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TaskFiles {
-    /// Jobs whose outputs the task is given.
-    pub of_jobs: Vec<JobId>,
-    /// Files that the task is given.
-    pub inputs: Vec<Input>,
+    /// The jobs whose outputs the task receives.
+    pub input_jobs: Vec<JobId>,
+    /// The task's own inputs.
+    pub inputs: Vec<DeclaredInput>,
     /// The job's shared inputs, if the task has predecessors that may have changed them.
-    pub shared: Vec<Input>,
+    pub shared_inputs: Vec<DeclaredInput>,
     /// The task's stdin, if that is part of a split file.
     pub chunk: Option<chunk::TaskChunk>,
-    /// Files that the task leaves.
-    pub outputs: Vec<Output>,
-    /// True if the task gets the whole project, and sends only the outputs that it has created or changed.
+    /// The files that the task is expected to write.
+    pub outputs: Vec<DeclaredOutput>,
+    /// Whether the task receives the whole project (`--sync`), and sends back only the files that it created or
+    /// changed.
     pub is_synced: bool,
 }
 
 impl TaskFiles {
-    /// Returns false if everything that the task has changed is downloaded.
+    /// Returns `false` if all of the task's changes are downloaded, rather than a declared subset.
     pub fn has_declared_outputs(&self) -> bool {
-        self.outputs != [Output::everything()]
+        self.outputs != [DeclaredOutput::all_files()]
     }
 }

@@ -1,7 +1,7 @@
 //! Lists the files of a project that `--sync` sends.
 //!
-//! The first rule that applies to a path decides: `--exclude`, `.titanignore`, git's index, the built-in list of caches,
-//! and git's ignore files.
+//! The first matching rule decides whether a path is sent. In order of precedence, the rules are: `--exclude`,
+//! `.titanignore`, git's index, the built-in list of caches, and git's ignore files.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -11,13 +11,13 @@ use std::{fs, io};
 use ignore::Match;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use titan_collections::{SortedMap, SortedSet};
-use titan_config::paths::is_temporary;
-use titan_proto::files::{CACHE_MARKERS, has_glob, is_cache_name, parents};
+use titan_config::paths::is_temp_file_name;
+use titan_proto::files::{CACHE_MARKER_FILES, has_glob, is_cache_name, parent_dirs};
 use titan_spec::glob::compile_excludes;
-use titan_spec::paths::{Input, bytes_of, path_of, shown};
+use titan_spec::paths::{DeclaredInput, path_from_bytes, path_to_bytes, printable_path};
 
-use super::git::{GitError, Repository, translate_pattern};
-use super::listing::{Local, LocalKind, list_shared};
+use super::git::{GitError, GitRepository, translate_pattern};
+use super::listing::{InputFile, InputFileKind, list_shared};
 use super::{InputError, companions};
 
 /// Name of the ignore files that only Titan reads. They override `.gitignore`.
@@ -28,261 +28,285 @@ pub(super) const MAX_FILES: usize = 1_000_000;
 /// The inputs that all tasks of a job share.
 #[derive(Debug, Default)]
 pub struct SharedFiles {
-    /// Sorted by their paths in the task directory.
-    pub files: Vec<Local>,
-    /// The outermost paths of the project that are not sent. Those of directories end in `/`.
-    pub left_out: Vec<Vec<u8>>,
-    /// Why the tracked files are unknown, so that those that match an ignore pattern are left out.
-    pub git_problem: Option<GitError>,
+    /// Sorted by task path.
+    pub files: Vec<InputFile>,
+    /// The topmost project paths that are not sent. Directory paths end in `/`.
+    pub excluded_paths: Vec<Vec<u8>>,
+    /// The error from listing the tracked files, if any. Tracked files that match an ignore pattern are then excluded.
+    pub git_error: Option<GitError>,
 }
 
-/// Lists the project in `root` if there are `excludes`, and adds `base`. Titan's `own` directories are never sent.
+/// Lists a job's shared inputs: `declared_inputs`, plus the project in `root` if `excludes` is `Some`.
+///
+/// The project listing never includes `titan_dirs`.
 pub(crate) fn list(
     root: &Path,
     excludes: Option<&[String]>,
-    base: &[Input],
-    own: &[PathBuf],
+    declared_inputs: &[DeclaredInput],
+    titan_dirs: &[PathBuf],
 ) -> Result<SharedFiles, InputError> {
-    let Listed { mut files, mut left_out, git_problem } = match excludes {
-        Some(excludes) => list_project(root, compile_excludes(root, excludes)?, own)?,
-        None => Listed::default(),
+    let ProjectListing { mut files, mut excluded_paths, git_error } = match excludes {
+        Some(excludes) => list_project(root, compile_excludes(root, excludes)?, titan_dirs)?,
+        None => ProjectListing::default(),
     };
-    for local in list_shared(root, base)? {
-        // A named input replaces a symlink on its path.
-        for parent in parents(&local.place) {
-            if files.get(parent).is_some_and(|above: &Local| above.kind != LocalKind::Folder) {
+    for file in list_shared(root, declared_inputs)? {
+        // A declared input replaces any symlink among its parent directories.
+        for parent in parent_dirs(&file.task_path) {
+            if files.get(parent).is_some_and(|entry: &InputFile| entry.kind != InputFileKind::Directory) {
                 files.remove(parent);
             }
         }
-        files.insert(local.place.clone(), local);
+        files.insert(file.task_path.clone(), file);
     }
-    let is_added = |place: &Vec<u8>| match place.strip_suffix(b"/") {
-        Some(_) => files.range(place.clone()..).next().is_some_and(|(next, _)| next.starts_with(place)),
-        None => files.contains_key(place),
+    let is_listed = |task_path: &Vec<u8>| match task_path.strip_suffix(b"/") {
+        Some(_) => files.range(task_path.clone()..).next().is_some_and(|(next, _)| next.starts_with(task_path)),
+        None => files.contains_key(task_path),
     };
-    left_out.retain(|place| !is_added(place));
-    titan_collections::sort(&mut left_out);
-    Ok(SharedFiles { files: files.into_values().collect(), left_out, git_problem })
+    excluded_paths.retain(|task_path| !is_listed(task_path));
+    titan_collections::sort(&mut excluded_paths);
+    Ok(SharedFiles { files: files.into_values().collect(), excluded_paths, git_error })
 }
 
 #[derive(Default)]
-struct Listed {
-    files: SortedMap<Vec<u8>, Local>,
-    left_out: Vec<Vec<u8>>,
-    git_problem: Option<GitError>,
+struct ProjectListing {
+    files: SortedMap<Vec<u8>, InputFile>,
+    excluded_paths: Vec<Vec<u8>>,
+    git_error: Option<GitError>,
 }
 
-/// What becomes of a path. For a directory, it is also the default for its contents.
+/// Whether a path is sent. A directory's decision is also the default for its contents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Verdict {
-    Sent,
-    /// `.titanignore` has brought it back from where it would be left out, and only that file applies below it.
-    Forced,
-    /// Only tracked paths below it are sent, and those that `.titanignore` names.
+enum SyncDecision {
+    Included,
+    /// Re-included by a negated `.titanignore` pattern. Git's ignore files and the list of caches do not apply below
+    /// this path.
+    ForceIncluded,
+    /// Ignored by git. Below this path, only tracked files and those that `.titanignore` re-includes are sent.
     Ignored,
-    /// Like `Ignored`, but tasks do not get an empty directory in its place.
+    /// Like `Ignored`, but tasks do not get an empty placeholder directory.
     Cache,
-    /// `.titanignore` leaves it out, with everything below it.
-    Withheld,
-    /// Like `Withheld`, but tasks do not get an empty directory in its place.
+    /// Ignored by `.titanignore`, together with all of its contents.
+    TitanIgnored,
+    /// Like `TitanIgnored`, but tasks do not get an empty placeholder directory.
     Excluded,
 }
 
-/// The ignore files that apply in a directory, the strongest last.
+/// The ignore files that apply in a directory, in order of increasing precedence.
 #[derive(Clone, Default)]
-struct Rules {
+struct IgnoreRules {
     git: Vec<Rc<Gitignore>>,
     titan: Vec<Rc<Gitignore>>,
 }
 
-struct Walk {
+struct ProjectWalker {
     root: PathBuf,
     excludes: Gitignore,
-    own: Vec<PathBuf>,
+    titan_dirs: Vec<PathBuf>,
     tracked: SortedSet<Vec<u8>>,
-    /// The directories above tracked paths, and above those that `.titanignore` brings back.
-    needed: SortedSet<Vec<u8>>,
-    listed: Listed,
+    /// The ancestors of tracked or re-included paths, which must be traversed even if they are ignored.
+    required_dirs: SortedSet<Vec<u8>>,
+    listing: ProjectListing,
 }
 
-fn list_project(root: &Path, excludes: Gitignore, own: &[PathBuf]) -> Result<Listed, InputError> {
+fn list_project(root: &Path, excludes: Gitignore, titan_dirs: &[PathBuf]) -> Result<ProjectListing, InputError> {
     let root = fs::canonicalize(root).map_err(|source| InputError::ProjectRoot { path: root.to_owned(), source })?;
-    let own = own.iter().flat_map(fs::canonicalize).collect();
-    let (tracked, needed, listed) = Default::default();
-    let mut walk = Walk { root: root.clone(), excludes, own, tracked, needed, listed };
-    // Outside a repository, only the ignore files of the project itself count.
-    let levels = root.ancestors().position(|above| Repository::at(above).is_some()).unwrap_or(0);
-    let mut rules = Rules::default();
-    for above in root.ancestors().skip(1).take(levels).collect::<Vec<_>>().into_iter().rev() {
-        walk.read_rules(above, &mut rules)?;
+    let titan_dirs = titan_dirs.iter().flat_map(fs::canonicalize).collect();
+    let (tracked, required_dirs, listing) = Default::default();
+    let mut walker = ProjectWalker { root: root.clone(), excludes, titan_dirs, tracked, required_dirs, listing };
+    // Outside a repository, ignore files above the project do not apply.
+    let repository_depth = root.ancestors().position(|ancestor| GitRepository::open(ancestor).is_some()).unwrap_or(0);
+    let mut rules = IgnoreRules::default();
+    for ancestor in root.ancestors().skip(1).take(repository_depth).collect::<Vec<_>>().into_iter().rev() {
+        walker.read_rules(ancestor, &mut rules)?;
     }
-    let mut pending = vec![(root, Verdict::Sent, rules)];
-    while let Some((directory, verdict, mut rules)) = pending.pop() {
-        walk.read_rules(&directory, &mut rules)?;
+    let mut pending = vec![(root, SyncDecision::Included, rules)];
+    while let Some((directory, decision, mut rules)) = pending.pop() {
+        walker.read_rules(&directory, &mut rules)?;
         let entries = fs::read_dir(&directory).and_then(Iterator::collect::<io::Result<Vec<_>>>);
-        for entry in walk.unless_gone(&directory, entries)?.unwrap_or_default() {
-            pending.extend(walk.visit(&entry, verdict, &rules)?.map(|verdict| (entry.path(), verdict, rules.clone())));
+        for entry in walker.ignore_not_found(&directory, entries)?.unwrap_or_default() {
+            pending.extend(
+                walker.visit(&entry, decision, &rules)?.map(|decision| (entry.path(), decision, rules.clone())),
+            );
         }
     }
-    Ok(walk.listed)
+    Ok(walker.listing)
 }
 
-impl Walk {
-    fn place_of<'p>(&self, path: &'p Path) -> &'p [u8] {
-        bytes_of(path.strip_prefix(&self.root).unwrap_or(path))
+impl ProjectWalker {
+    fn relative_path<'p>(&self, path: &'p Path) -> &'p [u8] {
+        path_to_bytes(path.strip_prefix(&self.root).unwrap_or(path))
     }
 
-    fn unless_gone<T>(&self, path: &Path, result: io::Result<T>) -> Result<Option<T>, InputError> {
+    fn ignore_not_found<T>(&self, path: &Path, result: io::Result<T>) -> Result<Option<T>, InputError> {
         match result {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(source) => Err(InputError::ProjectFile { path: shown(self.place_of(path)), source }),
+            Err(source) => Err(InputError::ProjectFile { path: printable_path(self.relative_path(path)), source }),
             Ok(value) => Ok(Some(value)),
         }
     }
 
     /// Adds the ignore files of a directory to `rules`, and reads the index if it is a repository.
-    fn read_rules(&mut self, directory: &Path, rules: &mut Rules) -> Result<(), InputError> {
+    fn read_rules(&mut self, directory: &Path, rules: &mut IgnoreRules) -> Result<(), InputError> {
         let mut git_files = Vec::new();
-        if let Some(repository) = Repository::at(directory) {
+        if let Some(repository) = GitRepository::open(directory) {
             rules.git.clear();
             git_files.extend(repository.exclude_files());
             self.read_index(&repository, directory);
         }
         for file in git_files.into_iter().chain([directory.join(".gitignore")]) {
-            rules.git.extend(compile(directory, self.read_patterns(&file)?.lines().map(translate_pattern)));
+            rules.git.extend(compile_patterns(directory, self.read_patterns(&file)?.lines().map(translate_pattern)));
         }
         let patterns = self.read_patterns(&directory.join(IGNORE_FILE))?;
-        rules.titan.extend(compile(directory, patterns.lines().map(str::to_owned)));
+        rules.titan.extend(compile_patterns(directory, patterns.lines().map(str::to_owned)));
         for pattern in patterns.lines().filter_map(|line| line.trim_end().strip_prefix('!')) {
-            for above in parents(pattern.trim_matches('/').as_bytes()).take_while(|above| !has_glob(above)) {
-                self.needed.insert(self.place_of(&directory.join(path_of(above))).to_vec());
+            for ancestor in parent_dirs(pattern.trim_matches('/').as_bytes()).take_while(|ancestor| !has_glob(ancestor))
+            {
+                self.required_dirs.insert(self.relative_path(&directory.join(path_from_bytes(ancestor))).to_vec());
             }
         }
         Ok(())
     }
 
-    fn read_index(&mut self, repository: &Repository, top: &Path) {
-        let below = top.strip_prefix(&self.root).unwrap_or(Path::new(""));
-        let tracked = repository.tracked(&self.root.join(below));
-        for path in tracked.map_err(|problem| self.listed.git_problem = Some(problem)).unwrap_or_default() {
-            let place = bytes_of(&below.join(path_of(&path))).to_vec();
-            self.needed.extend(parents(&place).map(<[u8]>::to_vec));
-            self.tracked.insert(place);
+    fn read_index(&mut self, repository: &GitRepository, repository_root: &Path) {
+        let prefix = repository_root.strip_prefix(&self.root).unwrap_or(Path::new(""));
+        let tracked = repository.tracked_paths(&self.root.join(prefix));
+        for path in tracked.map_err(|error| self.listing.git_error = Some(error)).unwrap_or_default() {
+            let task_path = path_to_bytes(&prefix.join(path_from_bytes(&path))).to_vec();
+            self.required_dirs.extend(parent_dirs(&task_path).map(<[u8]>::to_vec));
+            self.tracked.insert(task_path);
         }
     }
 
     fn read_patterns(&self, file: &Path) -> Result<String, InputError> {
         let text = file.is_file().then(|| fs::read(file).ok()).flatten().unwrap_or_default();
         if matches!(text[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) && file.starts_with(&self.root) {
-            return Err(InputError::Utf16Patterns(shown(self.place_of(file))));
+            return Err(InputError::Utf16Patterns(printable_path(self.relative_path(file))));
         }
         Ok(String::from_utf8_lossy(&text).trim_start_matches('\u{feff}').to_owned())
     }
 
-    fn judge(&self, path: &Path, is_directory: bool, parent: Verdict, rules: &Rules) -> Verdict {
-        let place = self.place_of(path);
+    fn classify(&self, path: &Path, is_directory: bool, parent: SyncDecision, rules: &IgnoreRules) -> SyncDecision {
+        let task_path = self.relative_path(path);
         let name = path.file_name().unwrap_or_default().as_bytes();
-        let is_own = is_temporary(name) || self.own.iter().any(|own| own == path);
-        if is_own || self.excludes.matched(path_of(place), is_directory).is_ignore() {
-            return Verdict::Excluded;
+        let is_titan_file = is_temp_file_name(name) || self.titan_dirs.iter().any(|dir| dir == path);
+        if is_titan_file || self.excludes.matched(path_from_bytes(task_path), is_directory).is_ignore() {
+            return SyncDecision::Excluded;
         }
-        let matched = |files: &[Rc<Gitignore>]| {
+        let last_match = |files: &[Rc<Gitignore>]| {
             let mut matches = files.iter().rev().map(|file| file.matched(path, is_directory).map(drop));
-            matches.find(|found| !found.is_none()).unwrap_or(Match::None)
+            matches.find(|result| !result.is_none()).unwrap_or(Match::None)
         };
-        let is_cache = is_cache_name(name) || (is_directory && CACHE_MARKERS.iter().any(|it| path.join(it).exists()));
-        let is_sent_database =
-            |it: &Path| companions::is_database(it) && self.judge(it, false, parent, rules) == Verdict::Sent;
-        match matched(&rules.titan) {
-            Match::Ignore(()) if is_cache => Verdict::Excluded,
-            Match::Ignore(()) => Verdict::Withheld,
-            Match::Whitelist(()) if is_cache || parent != Verdict::Sent => Verdict::Forced,
-            Match::Whitelist(()) => Verdict::Sent,
-            Match::None if parent == Verdict::Forced => Verdict::Forced,
-            Match::None if self.tracked.contains(place) => Verdict::Sent,
-            Match::None if companions::database(path).is_some_and(is_sent_database) => Verdict::Sent,
-            Match::None if is_cache => Verdict::Cache,
-            Match::None if parent == Verdict::Sent && matched(&rules.git).is_ignore() => Verdict::Ignored,
+        let is_cache =
+            is_cache_name(name) || (is_directory && CACHE_MARKER_FILES.iter().any(|marker| path.join(marker).exists()));
+        let is_included_database = |database: &Path| {
+            companions::is_database(database) && self.classify(database, false, parent, rules) == SyncDecision::Included
+        };
+        match last_match(&rules.titan) {
+            Match::Ignore(()) if is_cache => SyncDecision::Excluded,
+            Match::Ignore(()) => SyncDecision::TitanIgnored,
+            Match::Whitelist(()) if is_cache || parent != SyncDecision::Included => SyncDecision::ForceIncluded,
+            Match::Whitelist(()) => SyncDecision::Included,
+            Match::None if parent == SyncDecision::ForceIncluded => SyncDecision::ForceIncluded,
+            Match::None if self.tracked.contains(task_path) => SyncDecision::Included,
+            Match::None if companions::database_path(path).is_some_and(is_included_database) => SyncDecision::Included,
+            Match::None if is_cache => SyncDecision::Cache,
+            Match::None if parent == SyncDecision::Included && last_match(&rules.git).is_ignore() => {
+                SyncDecision::Ignored
+            }
             Match::None => parent,
         }
     }
 
-    /// Lists one entry of a directory. Returns its verdict if it is a directory that has to be read.
-    fn visit(&mut self, entry: &fs::DirEntry, parent: Verdict, rules: &Rules) -> Result<Option<Verdict>, InputError> {
+    /// Adds one directory entry to the listing. Returns its decision if it is a directory to descend into.
+    fn visit(
+        &mut self,
+        entry: &fs::DirEntry,
+        parent: SyncDecision,
+        rules: &IgnoreRules,
+    ) -> Result<Option<SyncDecision>, InputError> {
         let path = entry.path();
         let is_directory = entry.file_type().is_ok_and(|kind| kind.is_dir());
-        let place = self.place_of(&path);
-        let verdict = self.judge(&path, is_directory, parent, rules);
-        let is_sent = match verdict {
-            Verdict::Sent | Verdict::Forced => true,
-            Verdict::Ignored | Verdict::Cache => is_directory && self.needed.contains(place),
-            Verdict::Withheld | Verdict::Excluded => false,
+        let task_path = self.relative_path(&path);
+        let decision = self.classify(&path, is_directory, parent, rules);
+        let is_included = match decision {
+            SyncDecision::Included | SyncDecision::ForceIncluded => true,
+            SyncDecision::Ignored | SyncDecision::Cache => is_directory && self.required_dirs.contains(task_path),
+            SyncDecision::TitanIgnored | SyncDecision::Excluded => false,
         };
         // A command may rely on an ignored directory, such as `results`, to exist.
-        let is_emptied = !is_sent && is_directory && matches!(verdict, Verdict::Ignored | Verdict::Withheld);
-        let describe = || entry.metadata().and_then(|metadata| Local::new(place.to_vec(), path.clone(), &metadata));
-        let local = if is_sent || is_emptied { self.unless_gone(&path, describe())?.flatten() } else { None };
-        if local.is_none() || is_emptied {
-            self.listed.left_out.push([place, if is_directory { b"/" } else { b"" }].concat());
+        let is_placeholder =
+            !is_included && is_directory && matches!(decision, SyncDecision::Ignored | SyncDecision::TitanIgnored);
+        let describe =
+            || entry.metadata().and_then(|metadata| InputFile::new(task_path.to_vec(), path.clone(), &metadata));
+        let file =
+            if is_included || is_placeholder { self.ignore_not_found(&path, describe())?.flatten() } else { None };
+        if file.is_none() || is_placeholder {
+            self.listing.excluded_paths.push([task_path, if is_directory { b"/" } else { b"" }].concat());
         }
-        let extra_mode = if is_emptied { 0o700 } else { 0 };
-        self.listed.files.extend(local.map(|local| (place.to_vec(), Local { mode: local.mode | extra_mode, ..local })));
-        if self.listed.files.len() > MAX_FILES {
+        let extra_mode = if is_placeholder { 0o700 } else { 0 };
+        self.listing
+            .files
+            .extend(file.map(|file| (task_path.to_vec(), InputFile { mode: file.mode | extra_mode, ..file })));
+        if self.listing.files.len() > MAX_FILES {
             return Err(InputError::TooManyFiles(self.root.clone()));
         }
-        Ok((is_sent && is_directory).then_some(verdict))
+        Ok((is_included && is_directory).then_some(decision))
     }
 }
 
-/// Returns `None` if there are no patterns. Like git, this skips a pattern that is invalid.
-fn compile(directory: &Path, lines: impl Iterator<Item = String>) -> Option<Rc<Gitignore>> {
+/// Compiles ignore patterns, skipping invalid ones as git does. Returns `None` if no patterns remain.
+fn compile_patterns(directory: &Path, lines: impl Iterator<Item = String>) -> Option<Rc<Gitignore>> {
     let mut builder = GitignoreBuilder::new(directory);
-    let valid = lines.filter(|line| builder.add_line(None, line).is_ok()).count();
-    (valid > 0).then(|| builder.build().ok()).flatten().map(Rc::new)
+    let valid_count = lines.filter(|line| builder.add_line(None, line).is_ok()).count();
+    (valid_count > 0).then(|| builder.build().ok()).flatten().map(Rc::new)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn listed(script: &str, excludes: &[&str], base: &[&str]) -> (String, String) {
+    /// Runs `script` in a new directory and lists it. Returns the included and the excluded paths, space-separated.
+    fn list_after_script(script: &str, excludes: &[&str], declared_inputs: &[&str]) -> (String, String) {
         let root = tempfile::tempdir().unwrap();
         assert!(
             std::process::Command::new("sh").args(["-ec", script]).current_dir(root.path()).status().unwrap().success()
         );
         let excludes: Vec<String> = excludes.iter().map(ToString::to_string).collect();
-        let base: Vec<Input> = base.iter().map(|text| Input::shared(text.as_bytes(), false).unwrap()).collect();
-        let SharedFiles { files, left_out, .. } =
-            list(root.path(), Some(&excludes), &base, &[root.path().join("state")]).unwrap();
-        let describe = |local: &Local| match &local.kind {
-            LocalKind::Link { target } => format!("{}->{}", shown(&local.place), shown(target)),
-            _ => shown(&local.place),
+        let declared_inputs: Vec<DeclaredInput> =
+            declared_inputs.iter().map(|text| DeclaredInput::new_shared(text.as_bytes(), false).unwrap()).collect();
+        let SharedFiles { files, excluded_paths, .. } =
+            list(root.path(), Some(&excludes), &declared_inputs, &[root.path().join("state")]).unwrap();
+        let describe = |file: &InputFile| match &file.kind {
+            InputFileKind::Symlink { target } => {
+                format!("{}->{}", printable_path(&file.task_path), printable_path(target))
+            }
+            _ => printable_path(&file.task_path),
         };
         (
             files.iter().map(describe).collect::<Vec<_>>().join(" "),
-            left_out.iter().map(|it| shown(it)).collect::<Vec<_>>().join(" "),
+            excluded_paths.iter().map(|path| printable_path(path)).collect::<Vec<_>>().join(" "),
         )
     }
 
     #[test]
-    fn ignore_files_apply_with_and_without_a_repository() {
+    fn ignore_files_apply_with_and_without_repository() {
         for repository in ["mkdir .git", "touch .git", "true"] {
             let script = format!(
                 "{repository}; mkdir results pkg pkg/__pycache__ env state big; printf 'results/\\n.env\\n*.bin\\n' > .gitignore
                  printf '!keep.bin\\nnotes\\n' > .titanignore; mkfifo pipe
                  touch results/old .env a.bin keep.bin notes pkg/m.py pkg/x.tmp env/pyvenv.cfg state/journal big/data"
             );
-            let (files, left_out) = listed(&script, &["*.tmp", "./big"], &[]);
+            let (files, excluded_paths) = list_after_script(&script, &["*.tmp", "./big"], &[]);
             assert_eq!(files, ".gitignore .titanignore keep.bin pkg pkg/m.py results", "{repository}");
             assert!(
-                left_out.ends_with("a.bin big/ env/ notes pipe pkg/__pycache__/ pkg/x.tmp results/ state/"),
-                "{left_out}"
+                excluded_paths.ends_with("a.bin big/ env/ notes pipe pkg/__pycache__/ pkg/x.tmp results/ state/"),
+                "{excluded_paths}"
             );
         }
     }
 
     #[test]
-    fn tracked_files_are_sent_whatever_git_would_ignore() {
+    fn tracked_files_override_gitignore() {
         if !titan_prerequisites::has_programs(&["git"]) {
             return;
         }
@@ -290,37 +314,37 @@ mod tests {
             touch a.csv secret.csv out/kept node_modules/vendored; git add -f .; touch b.csv out/new node_modules/new
             cd sub; git init -q; echo '*.bin' > .git/info/exclude; touch c.csv d.bin e.bin; git add -f d.bin";
         assert_eq!(
-            listed(script, &[".*"], &[]).0,
+            list_after_script(script, &[".*"], &[]).0,
             "a.csv node_modules node_modules/vendored out out/kept sub sub/c.csv sub/d.bin"
         );
     }
 
     #[test]
-    fn gitignore_has_the_syntax_of_git() {
+    fn gitignore_patterns_follow_git_syntax() {
         let script = r"printf '\357\273\277*.{a,b}\r\n{{name}}\nrun[[:digit:]]\n' > .gitignore; touch x.a 'x.{a,b}' name '{{name}}' run1 runs";
-        assert_eq!(listed(script, &[".*"], &[]).0, "name runs x.a");
+        assert_eq!(list_after_script(script, &[".*"], &[]).0, "name runs x.a");
     }
 
     #[test]
-    fn titanignore_brings_back_whole_caches_and_paths_in_them() {
+    fn titanignore_reincludes_caches_and_their_subpaths() {
         let script = r"printf 'node_modules\ndist\n' > .gitignore; printf '!node_modules/\n*.md\n!env\n!target/release/\n' > .titanignore
             mkdir -p node_modules/dist env target/release target/debug; echo '*' > env/.gitignore
             touch node_modules/dist/a.js node_modules/a.md env/pyvenv.cfg target/CACHEDIR.TAG target/release/tool";
         assert_eq!(
-            listed(script, &[".*"], &[]).0,
+            list_after_script(script, &[".*"], &[]).0,
             "env env/pyvenv.cfg node_modules node_modules/dist node_modules/dist/a.js target target/release target/release/tool"
         );
     }
 
     #[test]
-    fn named_inputs_add_ignored_files_and_replace_symlinks() {
+    fn declared_inputs_add_ignored_files_and_replace_symlinks() {
         let script = "echo /data > .gitignore; mkdir data; touch data/a data/b f; ln -s $PWD/f inner; ln -s /bin/sh outer; ln -s data alias";
         assert_eq!(
-            listed(script, &[], &[]),
+            list_after_script(script, &[], &[]),
             (".gitignore alias->data data f inner->f outer->/bin/sh".into(), "data/".into())
         );
         assert_eq!(
-            listed(script, &[], &["data/a", "alias/b"]).0,
+            list_after_script(script, &[], &["data/a", "alias/b"]).0,
             ".gitignore alias/b data data/a f inner->f outer->/bin/sh"
         );
     }

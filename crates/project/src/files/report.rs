@@ -1,82 +1,90 @@
-//! The ways in which the project differs from the result of running the same tasks locally, one after another.
+//! Summarizes how the project differs from the result of running the same tasks locally and sequentially.
 
 use std::path::Path;
 
-use titan_config::paths::at;
-use titan_manager::journal::{NoteKind, Remark};
-use titan_proto::files::without_escapes;
+use titan_config::paths::resolve_path;
+use titan_manager::journal::{OutputCaveat, OutputNoteKind};
+use titan_proto::files::unescape_glob;
 use titan_proto::id::TaskId;
-use titan_spec::paths::path_of;
+use titan_spec::paths::path_from_bytes;
 
-use super::committed::Versions;
 use super::stale::StaleSearch;
+use super::version_index::VersionIndex;
 
 /// An output that was saved under another name.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Conflict {
+pub struct OutputConflict {
     pub task: TaskId,
     pub path: Vec<u8>,
     pub saved_as: Vec<u8>,
-    /// The path that was taken: `path`, or that of a file that it belongs with.
-    pub taken: Vec<u8>,
-    /// The task that wrote that path first; `None` if the file is the user's.
-    pub other: Option<TaskId>,
+    /// The path that was already in use: `path` itself, or that of a companion file.
+    pub conflicting_path: Vec<u8>,
+    /// The task that wrote the conflicting path first, or `None` if the file is the user's.
+    pub other_task: Option<TaskId>,
 }
 
 #[derive(Debug, Default)]
 pub struct OutputReport {
-    pub conflicts: Vec<Conflict>,
-    /// Outputs that are not in the project, each with what is in the way.
-    pub unplaced: Vec<(TaskId, Vec<u8>, String)>,
-    /// Paths that independent tasks have written, where one version stands for all.
+    pub conflicts: Vec<OutputConflict>,
+    /// Outputs that could not be written to the project, each with a description of the obstruction.
+    pub blocked: Vec<(TaskId, Vec<u8>, String)>,
+    /// Paths that several independent tasks wrote, of which only one version was retained.
     pub shared: Vec<Vec<u8>>,
-    /// Local files that tasks have deleted in their directories.
+    /// Files that tasks deleted in their task directories, but that still exist locally.
     pub deleted: Vec<Vec<u8>>,
-    /// Outputs that later tasks got with edits of the user.
+    /// Outputs that the user edited before later tasks received them.
     pub edited: Vec<Vec<u8>>,
-    /// Caches in which later tasks got one of several versions of a file.
+    /// Cache directories in which later tasks received one of several conflicting versions of a file.
     pub contested_caches: Vec<Vec<u8>>,
-    /// Declared outputs that were only sent to their tasks.
+    /// Declared outputs that their tasks received as inputs but did not write.
     pub not_written: Vec<Vec<u8>>,
     /// Declared outputs that have replaced executable files, and are not executable locally or for later tasks.
     pub not_executable: Vec<Vec<u8>>,
     /// Paths whose modes may differ from those after a local run.
     pub uncertain_modes: Vec<Vec<u8>>,
-    /// Files from before the batch that its declared outputs cover.
+    /// Files that match a declared output but predate the batch.
     pub stale: Vec<Vec<u8>>,
 }
 
 impl OutputReport {
-    /// Older files are looked for only if the batch `has_finished`, since its tasks may yet replace them.
-    pub fn new(versions: &Versions, root: &Path, has_finished: bool) -> Self {
+    /// Builds the report. Stale files are reported only if `has_finished` is set, because remaining tasks may still
+    /// replace them.
+    pub fn new(versions: &VersionIndex, root: &Path, has_finished: bool) -> Self {
         let mut report = Self::default();
         let mut search = StaleSearch::new(root, versions);
-        for (&(task, ref path), note) in &versions.misplaced {
+        for (&(task, ref path), note) in &versions.displacement_notes {
             match note.clone() {
-                NoteKind::Renamed { saved_as, taken, other } => {
-                    report.conflicts.push(Conflict { task, path: path.to_vec(), saved_as, taken, other });
+                OutputNoteKind::Renamed { saved_as, conflicting_path, other_task } => {
+                    report.conflicts.push(OutputConflict {
+                        task,
+                        path: path.to_vec(),
+                        saved_as,
+                        conflicting_path,
+                        other_task,
+                    });
                 }
-                NoteKind::Unplaced { reason, .. } => report.unplaced.push((task, path.to_vec(), reason)),
-                NoteKind::Remark(_) | NoteKind::Cached(_) | NoteKind::Attributes(_) => {}
+                OutputNoteKind::Blocked { reason, .. } => report.blocked.push((task, path.to_vec(), reason)),
+                OutputNoteKind::Caveat(_) | OutputNoteKind::Cached(_) | OutputNoteKind::Attributes(_) => {}
             }
         }
-        for ((remark, path), task) in &versions.remarks {
-            let exists = || at(root, path_of(path)).symlink_metadata().is_ok();
-            match remark {
-                Remark::Shared => report.shared.push(path.to_vec()),
-                Remark::Deleted if exists() && !versions.is_written_after(*task, path) => {
+        for ((caveat, path), task) in &versions.caveats {
+            let exists = || resolve_path(root, path_from_bytes(path)).symlink_metadata().is_ok();
+            match caveat {
+                OutputCaveat::Shared => report.shared.push(path.to_vec()),
+                OutputCaveat::Deleted if exists() && !versions.is_written_by_successor(*task, path) => {
                     report.deleted.push(path.to_vec());
                 }
-                Remark::Edited => report.edited.push(path.to_vec()),
-                Remark::ContestedCache => report.contested_caches.push(path.to_vec()),
-                Remark::NotExecutable => report.not_executable.push(path.to_vec()),
-                Remark::UncertainMode => report.uncertain_modes.push(path.to_vec()),
-                Remark::NotWritten => report.not_written.push(without_escapes(path)),
-                Remark::Collection if has_finished => search.add(path),
-                Remark::Deleted | Remark::Collection => {}
+                OutputCaveat::Edited => report.edited.push(path.to_vec()),
+                OutputCaveat::ContestedCache => report.contested_caches.push(path.to_vec()),
+                OutputCaveat::NotExecutable => report.not_executable.push(path.to_vec()),
+                OutputCaveat::UncertainMode => report.uncertain_modes.push(path.to_vec()),
+                OutputCaveat::NotWritten => report.not_written.push(unescape_glob(path)),
+                OutputCaveat::Collection if has_finished => search.scan(path),
+                OutputCaveat::Deleted | OutputCaveat::Collection => {}
             }
         }
-        report.stale = search.found.into_iter().filter(|path| report.deleted.binary_search(path).is_err()).collect();
+        report.stale =
+            search.stale_paths.into_iter().filter(|path| report.deleted.binary_search(path).is_err()).collect();
         report
     }
 }

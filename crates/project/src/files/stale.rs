@@ -1,44 +1,44 @@
-//! Finds the local files that a declared output covers and that no task of the batch has written.
+//! Finds *stale files*: local files that match a declared output, but that no task of the batch wrote.
 
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use titan_collections::{SortedMap, SortedSet};
-use titan_config::paths::at;
-use titan_proto::files::{OutputPattern, has_glob, is_cache_name, without_escapes};
-use titan_spec::paths::{bytes_of, path_of};
+use titan_config::paths::resolve_path;
+use titan_proto::files::{OutputPattern, has_glob, is_cache_name, unescape_glob};
+use titan_spec::paths::{path_from_bytes, path_to_bytes};
 
-use super::committed::Versions;
+use super::version_index::VersionIndex;
 
-/// Maximum number of comparisons of a pattern with a path: about a second.
+/// Maximum number of pattern matches, which limits the search to about a second.
 const MAX_COMPARISONS: usize = 2_000_000;
 
 pub(super) struct StaleSearch<'a> {
     root: &'a Path,
-    versions: &'a Versions,
-    /// The entries of each directory that no task has written, and whether they are directories. Each is read once.
+    versions: &'a VersionIndex,
+    /// Caches the result of [`unwritten_entries`] for each directory, so that it is read only once.
     listings: SortedMap<Vec<u8>, SortedMap<Vec<u8>, bool>>,
     comparisons: usize,
-    pub(super) found: SortedSet<Vec<u8>>,
+    pub(super) stale_paths: SortedSet<Vec<u8>>,
 }
 
 impl<'a> StaleSearch<'a> {
-    pub(super) fn new(root: &'a Path, versions: &'a Versions) -> Self {
-        Self { root, versions, listings: SortedMap::new(), comparisons: 0, found: SortedSet::new() }
+    pub(super) fn new(root: &'a Path, versions: &'a VersionIndex) -> Self {
+        Self { root, versions, listings: SortedMap::new(), comparisons: 0, stale_paths: SortedSet::new() }
     }
 
-    /// Searches the paths that a glob pattern covers.
-    pub(super) fn add(&mut self, pattern: &[u8]) {
+    /// Adds the stale files that a glob pattern covers to `stale_paths`.
+    pub(super) fn scan(&mut self, pattern: &[u8]) {
         let depth = |path: &[u8]| path.split(|byte| *byte == b'/').count();
         let max_depth = if pattern.windows(2).any(|pair| pair == b"**") { usize::MAX } else { depth(pattern) };
         let pattern = OutputPattern { text: pattern.to_vec(), is_glob: true };
-        let top = match has_glob(&pattern.text) {
-            true => pattern.known_folder(),
-            false => without_escapes(&pattern.text),
+        let start_dir = match has_glob(&pattern.text) {
+            true => pattern.base_dir(),
+            false => unescape_glob(&pattern.text),
         };
         let prefix = pattern.literal_prefix();
-        let mut directories = vec![top];
+        let mut directories = vec![start_dir];
         while let Some(directory) = directories.pop().filter(|_| self.comparisons < MAX_COMPARISONS) {
             let list = || unwritten_entries(self.root, &directory, self.versions);
             let entries = self.listings.entry(directory.clone()).or_insert_with(list).range(prefix.to_vec()..);
@@ -48,19 +48,21 @@ impl<'a> StaleSearch<'a> {
                 if *is_directory && (is_covered || depth(path) < max_depth) {
                     directories.push(path.clone());
                 } else if is_covered {
-                    self.found.insert(path.clone());
+                    self.stale_paths.insert(path.clone());
                 }
             }
         }
     }
 }
 
-/// Leaves out caches and hidden files such as `.gitkeep`, which pass for nobody's results.
-fn unwritten_entries(root: &Path, directory: &[u8], versions: &Versions) -> SortedMap<Vec<u8>, bool> {
-    let entries = fs::read_dir(at(root, path_of(directory))).into_iter().flatten().flatten();
+/// Returns the entries of `directory` that no task wrote, each with whether it is a directory.
+///
+/// Skips caches and hidden files such as `.gitkeep`, which cannot be mistaken for results.
+fn unwritten_entries(root: &Path, directory: &[u8], versions: &VersionIndex) -> SortedMap<Vec<u8>, bool> {
+    let entries = fs::read_dir(resolve_path(root, path_from_bytes(directory))).into_iter().flatten().flatten();
     let unwritten = |entry: fs::DirEntry| {
         let name = entry.file_name();
-        let path = bytes_of(&path_of(directory).join(&name)).to_vec();
+        let path = path_to_bytes(&path_from_bytes(directory).join(&name)).to_vec();
         let is_skipped =
             name.as_bytes().starts_with(b".") || is_cache_name(name.as_bytes()) || versions.is_written(&path);
         (!is_skipped).then(|| (path, entry.file_type().is_ok_and(|kind| kind.is_dir())))

@@ -1,54 +1,56 @@
-//! The files that a task gets beside the snapshot: its own inputs, overlaid with the changes of its predecessors.
+//! Selects the files that a task receives in addition to the snapshot: its own inputs, overlaid with the changes of its
+//! predecessors.
 //!
-//! The task's declarations select the paths. Of each path, it gets the newest version that a predecessor has written,
-//! whatever other tasks have done to the project since.
+//! The task's declarations determine the paths. For each path, the task receives the newest version that a predecessor
+//! wrote, regardless of what other tasks have since committed to the project.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use titan_collections::{SortedMap, SortedSet};
-use titan_config::paths::at;
-use titan_manager::journal::{Attributes, PlacedContent, Remark};
-use titan_proto::files::{CACHE_MARKERS, Entry, OutputPattern, is_inside, parents};
+use titan_config::paths::resolve_path;
+use titan_manager::journal::{CommittedContent, FileAttributes, OutputCaveat};
+use titan_proto::files::{CACHE_MARKER_FILES, FileEntry, OutputPattern, is_safe_relative_path, parent_dirs};
 use titan_proto::id::{JobId, TaskId};
-use titan_spec::paths::{Input, bytes_of, path_of};
+use titan_spec::paths::{DeclaredInput, path_from_bytes, path_to_bytes};
 
-use super::committed::{Key, Location, Version, Versions};
-use super::contents::{Contents, Listing};
-use super::implied::{ImpliedDirectories, is_provided};
-use super::listing::{self, Local, LocalKind, named_paths, place_of};
+use super::contents::{InputHasher, InputListing};
+use super::implied_dirs::{ImpliedDirectories, is_provided};
+use super::listing::{self, InputFile, InputFileKind, resolve_inputs, task_path_of};
+use super::version_index::{OutputVersion, PathKey, VersionIndex, VersionLocation};
 use super::{InputError, TaskFiles, companions};
 
+/// The inputs of one task, with the versions that it inherits from its predecessors.
 #[derive(Debug, Default)]
-pub struct View {
-    /// Inputs that are read as they are now.
-    inputs: Vec<Input>,
+pub struct InputView {
+    /// Inputs that are read from the project in their current state.
+    inputs: Vec<DeclaredInput>,
     /// Inputs that need not exist locally, because they cover versions that are not in the project.
-    optional_inputs: Vec<Input>,
+    optional_inputs: Vec<DeclaredInput>,
     /// Paths in caches that independent predecessors have changed.
-    contested: Vec<Vec<u8>>,
-    /// The versions of predecessors by their paths in the task directory, with the local paths that they were written to.
-    inherited: SortedMap<Vec<u8>, (Vec<u8>, Version)>,
-    /// The attributes of each version, for the paths that independent predecessors have left with the same content.
-    equivalents: SortedMap<Vec<u8>, Vec<Attributes>>,
+    contested_cache_paths: Vec<Vec<u8>>,
+    /// The versions inherited from predecessors, by task path, each with the local path at which it was committed.
+    inherited: SortedMap<Vec<u8>, (Vec<u8>, OutputVersion)>,
+    /// For each path that independent predecessors wrote with identical content, the attributes of all those versions.
+    equivalent_attributes: SortedMap<Vec<u8>, Vec<FileAttributes>>,
     output_directories: ImpliedDirectories,
-    /// True if the task is to send its changes in caches, for its own successors.
-    pub passes_on_caches: bool,
+    /// Whether the task must send back its changes to cache directories, because its successors need them.
+    pub forwards_caches: bool,
 }
 
-impl View {
-    pub fn of_inputs(inputs: Vec<Input>) -> Self {
+impl InputView {
+    pub fn from_inputs(inputs: Vec<DeclaredInput>) -> Self {
         Self { inputs, ..Self::default() }
     }
 
-    pub fn of(task: TaskId, files: &TaskFiles, versions: &Versions) -> Self {
-        let mut view = Self::of_inputs(files.inputs.clone());
-        view.output_directories = ImpliedDirectories::above_outputs(&files.outputs);
-        view.passes_on_caches =
-            files.is_synced && !files.has_declared_outputs() && versions.order.is_inherited(task.job);
+    pub fn for_task(task: TaskId, files: &TaskFiles, versions: &VersionIndex) -> Self {
+        let mut view = Self::from_inputs(files.inputs.clone());
+        view.output_directories = ImpliedDirectories::for_outputs(&files.outputs);
+        view.forwards_caches =
+            files.is_synced && !files.has_declared_outputs() && versions.order.has_file_consumers(task.job);
         if versions.order.has_predecessors(task.job) {
-            view.add_jobs(task, files, versions);
-            files.shared.iter().chain(&files.inputs).for_each(|input| view.add_input(task, input, versions));
+            view.add_job_outputs(task, files, versions);
+            files.shared_inputs.iter().chain(&files.inputs).for_each(|input| view.add_input(task, input, versions));
         }
         view
     }
@@ -58,69 +60,86 @@ impl View {
     }
 
     /// Returns the inputs to list in the project.
-    pub fn local_inputs(&self, root: &Path) -> Vec<Input> {
+    pub fn local_inputs(&self, root: &Path) -> Vec<DeclaredInput> {
         let exists = |input| {
-            named_paths(root, std::slice::from_ref(input)).is_ok_and(|paths| paths.iter().any(|it| it.exists()))
+            resolve_inputs(root, std::slice::from_ref(input)).is_ok_and(|paths| paths.iter().any(|path| path.exists()))
         };
         self.inputs.iter().filter(|input| !self.optional_inputs.contains(input) || exists(*input)).cloned().collect()
     }
 
-    /// Adds the paths that the jobs in `of_jobs` have written. A synced task gets those of all its predecessors.
-    fn add_jobs(&mut self, task: TaskId, files: &TaskFiles, versions: &Versions) {
+    /// Adds the paths written by the task's input jobs. A `--sync` task receives those of all its predecessors.
+    fn add_job_outputs(&mut self, task: TaskId, files: &TaskFiles, versions: &VersionIndex) {
         let jobs: Vec<JobId> = match files.is_synced {
             true => versions.order.ancestors(task.job).keys().copied().collect(),
-            false => files.of_jobs.clone(),
+            false => files.input_jobs.clone(),
         };
-        let written =
-            jobs.into_iter().filter_map(|job| versions.order.related(task, job)).flat_map(|it| versions.of_tasks(it));
-        let mut added = SortedSet::new();
-        let written = written.filter(|(_, version)| files.is_synced || !version.is_cached());
-        for (path, &Version { anchor, .. }) in written.filter(|(path, it)| added.insert((*path, it.anchor))) {
-            for (rank, version) in self.select(versions, task, path).into_iter().enumerate() {
-                let source = version.written_at(path);
-                let anchor = anchor as usize;
+        let job_versions = jobs
+            .into_iter()
+            .filter_map(|job| versions.order.related_tasks(task, job))
+            .flat_map(|tasks| versions.for_tasks(tasks));
+        let mut seen = SortedSet::new();
+        let job_versions = job_versions.filter(|(_, version)| files.is_synced || !version.is_cached());
+        for (path, &OutputVersion { anchor_len, .. }) in
+            job_versions.filter(|(path, version)| seen.insert((*path, version.anchor_len)))
+        {
+            for (rank, version) in self.select_versions(versions, task, path).into_iter().enumerate() {
+                let committed_path = version.committed_path(path);
+                let anchor_len = anchor_len as usize;
                 // Versions that conflict with the first appear under the names that they have in the project.
-                let place = match version.location {
-                    _ if rank == 0 => path[anchor..].to_vec(),
-                    Location::SavedAs(_) => source[anchor..].to_vec(),
+                let task_path = match version.location {
+                    _ if rank == 0 => path[anchor_len..].to_vec(),
+                    VersionLocation::SavedAs(_) => committed_path[anchor_len..].to_vec(),
                     _ => continue,
                 };
                 if version.content.is_symlink() && !files.is_synced && !version.is_cached() {
-                    // The task may lack the target, so it gets that instead.
-                    self.inputs.push(Input { text: source.to_vec(), is_glob: false, anchor, place: Some(place) });
+                    // The task may not have the symlink's target, so send the target instead.
+                    self.inputs.push(DeclaredInput {
+                        local_path: committed_path.to_vec(),
+                        is_glob: false,
+                        prefix_len: anchor_len,
+                        destination: Some(task_path),
+                    });
                 } else {
-                    self.inherited.insert(place, (source.to_vec(), version));
+                    self.inherited.insert(task_path, (committed_path.to_vec(), version));
                 }
             }
         }
     }
 
     /// Adds the paths that a declared input covers.
-    fn add_input(&mut self, task: TaskId, input: &Input, versions: &Versions) {
-        let is_whole_project = input.text == b".";
-        let pattern = OutputPattern { text: input.text.clone(), is_glob: input.is_glob };
-        let prefix = if is_whole_project { &[][..] } else { pattern.literal_prefix() };
-        for path in versions.paths_from(prefix) {
-            let named = parents(path).chain([&path[..]]).find(|above| is_match(&pattern, above));
-            let named =
-                named.or_else(|| companions::database(path_of(path)).map(bytes_of).filter(|it| is_match(&pattern, it)));
-            let place = match named {
-                _ if is_whole_project => path.to_vec(),
-                Some(named) => match place_of(input, named) {
-                    top if top.is_empty() => path.get(named.len() + 1..).unwrap_or_default().to_vec(),
-                    top => [&top, &path[named.len()..]].concat(),
+    fn add_input(&mut self, task: TaskId, input: &DeclaredInput, versions: &VersionIndex) {
+        let is_project_root = input.local_path == b".";
+        let pattern = OutputPattern { text: input.local_path.clone(), is_glob: input.is_glob };
+        let prefix = if is_project_root { &[][..] } else { pattern.literal_prefix() };
+        for path in versions.paths_with_prefix(prefix) {
+            let matched_path = parent_dirs(path).chain([&path[..]]).find(|ancestor| is_match(&pattern, ancestor));
+            let matched_path = matched_path.or_else(|| {
+                companions::database_path(path_from_bytes(path))
+                    .map(path_to_bytes)
+                    .filter(|database| is_match(&pattern, database))
+            });
+            let task_path = match matched_path {
+                _ if is_project_root => path.to_vec(),
+                Some(matched_path) => match task_path_of(input, matched_path) {
+                    base if base.is_empty() => path.get(matched_path.len() + 1..).unwrap_or_default().to_vec(),
+                    base => [&base, &path[matched_path.len()..]].concat(),
                 },
                 None => continue,
             };
-            match self.select(versions, task, path).into_iter().next().filter(|_| is_inside(&place)) {
-                // A symlink that is named stands for its target.
-                Some(version) if version.content.is_symlink() && named == Some(path) && !version.is_cached() => {
-                    self.inherited.remove(&place);
+            match self
+                .select_versions(versions, task, path)
+                .into_iter()
+                .next()
+                .filter(|_| is_safe_relative_path(&task_path))
+            {
+                // A symlink that is declared directly is followed, so it is listed as a local input instead.
+                Some(version) if version.content.is_symlink() && matched_path == Some(path) && !version.is_cached() => {
+                    self.inherited.remove(&task_path);
                 }
                 Some(version) => {
-                    self.inherited.insert(place, (version.written_at(path).to_vec(), version.clone()));
+                    self.inherited.insert(task_path, (version.committed_path(path).to_vec(), version.clone()));
                     if !version.is_in_project()
-                        && version.content != PlacedContent::Deleted
+                        && version.content != CommittedContent::Deleted
                         && self.optional_inputs.last() != Some(input)
                     {
                         self.optional_inputs.push(input.clone());
@@ -131,173 +150,206 @@ impl View {
         }
     }
 
-    /// Returns the newest versions of a path, and notes a conflict in a cache, which no commit has seen.
-    fn select(&mut self, versions: &Versions, task: TaskId, path: &Key) -> Vec<Version> {
-        let mut newest: Vec<Version> = newest(versions, task, path).into_iter().cloned().collect();
+    /// Returns the newest versions of a path.
+    ///
+    /// Also records conflicts in cache directories, which commits cannot detect because caches are not written to the
+    /// project.
+    fn select_versions(&mut self, versions: &VersionIndex, task: TaskId, path: &PathKey) -> Vec<OutputVersion> {
+        let mut newest: Vec<OutputVersion> = newest_versions(versions, task, path).into_iter().cloned().collect();
         merge_directories(&mut newest);
-        if let [first @ Version { content: PlacedContent::File(_), location: Location::AtPath, .. }, _, ..] =
-            &newest[..]
+        if let [
+            first @ OutputVersion { content: CommittedContent::File(_), location: VersionLocation::AtPath, .. },
+            _,
+            ..,
+        ] = &newest[..]
         {
-            let equivalents = newest.iter().filter(|it| (it.content, &it.location) == (first.content, &first.location));
-            self.equivalents.insert(path.to_vec(), equivalents.filter_map(|it| it.attributes).collect());
+            let equivalent_attributes = newest
+                .iter()
+                .filter(|version| (version.content, &version.location) == (first.content, &first.location));
+            self.equivalent_attributes
+                .insert(path.to_vec(), equivalent_attributes.filter_map(|version| version.attributes).collect());
         }
-        let is_marker = CACHE_MARKERS.iter().any(|marker| path_of(path).ends_with(marker));
+        let is_marker = CACHE_MARKER_FILES.iter().any(|marker| path_from_bytes(path).ends_with(marker));
         if newest.len() > 1
             && !is_marker
-            && newest.iter().any(Version::is_cached)
-            && newest.iter().any(|it| it.content.blob().is_some())
+            && newest.iter().any(OutputVersion::is_cached)
+            && newest.iter().any(|version| version.content.blob().is_some())
         {
-            self.contested.push(path.to_vec());
+            self.contested_cache_paths.push(path.to_vec());
         }
         newest
     }
 
-    /// Of several versions with the same content, chooses the one whose mode the project has.
-    fn attributes_in_project(&self, root: &Path, path: &[u8]) -> Option<Attributes> {
-        let equivalents = self.equivalents.get(path)?;
-        let mode = listing::attributes(&at(root, path_of(path)).metadata().ok()?).mode;
-        equivalents.iter().copied().find(|it| it.mode == mode)
+    /// Among several versions of `path` with the same content, returns the attributes whose mode matches the project's
+    /// file.
+    fn attributes_in_project(&self, root: &Path, path: &[u8]) -> Option<FileAttributes> {
+        let equivalent_attributes = self.equivalent_attributes.get(path)?;
+        let mode = listing::attributes(&resolve_path(root, path_from_bytes(path)).metadata().ok()?).mode;
+        equivalent_attributes.iter().copied().find(|attributes| attributes.mode == mode)
     }
 
-    /// Describes the files for an agent. `locals` is the listing of [`Self::local_inputs`]. `remark` is told where they
-    /// differ from what the predecessors have written.
+    /// Describes the view for an agent.
+    ///
+    /// `files` is the listing of [`Self::local_inputs`]. `report_caveat` is called for each path that differs from what
+    /// the predecessors wrote.
     pub fn describe(
         &self,
-        mut locals: Vec<Local>,
+        mut files: Vec<InputFile>,
         root: &Path,
-        contents: &Contents,
+        hasher: &InputHasher,
         is_local: bool,
-        remark: &dyn Fn(Remark, &[u8]),
-    ) -> Result<Listing, InputError> {
-        for path in &self.contested {
-            let cache = parents(path).find(|above| self.inherited.contains_key(&Entry::cache_mark(above).place));
-            remark(Remark::ContestedCache, cache.or_else(|| parents(path).next()).unwrap_or(path));
+        report_caveat: &dyn Fn(OutputCaveat, &[u8]),
+    ) -> Result<InputListing, InputError> {
+        for path in &self.contested_cache_paths {
+            let cache = parent_dirs(path)
+                .find(|ancestor| self.inherited.contains_key(&FileEntry::cache_annotation(ancestor).path));
+            report_caveat(OutputCaveat::ContestedCache, cache.or_else(|| parent_dirs(path).next()).unwrap_or(path));
         }
         let mut inherited = SortedMap::new();
         let mut implied = self.output_directories.clone();
-        for (place, (source, version @ Version { content, .. })) in &self.inherited {
-            let attributes = self.attributes_in_project(root, source).or(version.attributes);
-            let local = locate(place, root, source, &Version { attributes, ..version.clone() }, contents)?;
-            if let (&LocalKind::File { stamp }, PlacedContent::File(blob)) = (&local.kind, content)
-                && contents.blob(&local.path, stamp)? != *blob
+        for (task_path, (committed_path, version @ OutputVersion { content, .. })) in &self.inherited {
+            let attributes = self.attributes_in_project(root, committed_path).or(version.attributes);
+            let file =
+                locate(task_path, root, committed_path, &OutputVersion { attributes, ..version.clone() }, hasher)?;
+            if let (&InputFileKind::File { stamp }, CommittedContent::File(blob)) = (&file.kind, content)
+                && hasher.hash(&file.local_path, stamp)? != *blob
             {
-                remark(Remark::Edited, source);
+                report_caveat(OutputCaveat::Edited, committed_path);
             }
-            // The journals of an older version would corrupt a database. Its own come later in the order.
-            if matches!(content, PlacedContent::File(_)) && companions::is_database(&local.path) {
-                for journal in companions::journals(path_of(place)).map(|journal| bytes_of(&journal).to_vec()) {
+            // Remove the journals of an older version, which would corrupt the database. This version's own journals
+            // sort after the database, so they overwrite these removals.
+            if matches!(content, CommittedContent::File(_)) && companions::is_database(&file.local_path) {
+                for journal in companions::journal_paths(path_from_bytes(task_path))
+                    .map(|journal| path_to_bytes(&journal).to_vec())
+                {
                     inherited.insert(journal.clone(), removal(&journal));
                 }
             }
-            if *content != PlacedContent::Deleted {
-                implied.add_above(place, path_of(source));
+            if *content != CommittedContent::Deleted {
+                implied.add_parents(task_path, path_from_bytes(committed_path));
             }
-            inherited.insert(place.clone(), local);
+            inherited.insert(task_path.clone(), file);
         }
-        locals.retain(|local| !inherited.contains_key(&local.place));
-        for local in &locals {
-            implied.add_above(&local.place, &local.path);
+        files.retain(|file| !inherited.contains_key(&file.task_path));
+        for file in &files {
+            implied.add_parents(&file.task_path, &file.local_path);
         }
-        locals.extend(inherited.into_values());
-        locals.sort_by(|one, other| one.place.cmp(&other.place));
-        let listing = contents.describe(locals, is_local, &|place| self.inherited.contains_key(place))?;
-        let implied_directories = implied.describe(root, |place| is_provided(place, &listing.entries));
-        Ok(Listing { implied_directories, ..listing })
+        files.extend(inherited.into_values());
+        files.sort_by(|a, b| a.task_path.cmp(&b.task_path));
+        let listing = hasher.describe(files, is_local, &|task_path| self.inherited.contains_key(task_path))?;
+        let implied_directories = implied.describe(root, |task_path| is_provided(task_path, &listing.entries));
+        Ok(InputListing { implied_directories, ..listing })
     }
 }
 
-/// Like a shell, a pattern matches a hidden name only if it has one.
+/// Matches `path` against `pattern`. As in a shell, hidden names match only if the pattern spells out the leading dot.
 fn is_match(pattern: &OutputPattern, path: &[u8]) -> bool {
-    let hidden = |path: &[u8]| path.split(|byte| *byte == b'/').filter(|name| name.starts_with(b".")).count();
-    pattern.matches(path) && hidden(path) <= hidden(&pattern.text)
+    let count_hidden = |path: &[u8]| path.split(|byte| *byte == b'/').filter(|name| name.starts_with(b".")).count();
+    pattern.matches(path) && count_hidden(path) <= count_hidden(&pattern.text)
 }
 
-/// Returns the versions of a path that predecessors of a task have written and no other predecessor has replaced. There
-/// are several if independent tasks have written the path; the first is then the one that the project has.
-fn newest<'v>(versions: &'v Versions, task: TaskId, path: &Key) -> Vec<&'v Version> {
+/// Returns the versions of `path` that predecessors of `task` wrote and that no other predecessor replaced.
+///
+/// If independent tasks wrote the path, there are several versions, and the one in the project comes first.
+fn newest_versions<'v>(versions: &'v VersionIndex, task: TaskId, path: &PathKey) -> Vec<&'v OutputVersion> {
     let jobs: Vec<_> = versions.predecessors_at(task, path).collect();
     let mut newest = Vec::new();
-    let mut replaced = SortedSet::new();
+    let mut replaced_blobs = SortedSet::new();
     for (position, tasks) in jobs.iter().enumerate() {
-        for (author, version) in versions.of_path(path, tasks) {
+        for (author, version) in versions.for_path(path, tasks) {
             let is_replaced = jobs[position + 1..].iter().any(|later| {
-                let Some(successors) = versions.order.related(author, later.start().job) else { return false };
-                let both = *successors.start().max(later.start())..=*successors.end().min(later.end());
-                !both.is_empty() && versions.of_path(path, &both).any(|(_, later)| !later.content.is_unchanged())
+                let Some(successors) = versions.order.related_tasks(author, later.start().job) else { return false };
+                let overlap = *successors.start().max(later.start())..=*successors.end().min(later.end());
+                !overlap.is_empty() && versions.for_path(path, &overlap).any(|(_, later)| !later.content.is_unchanged())
             });
-            if is_replaced { replaced.extend(version.content.blob()) } else { newest.push(version) }
+            if is_replaced { replaced_blobs.extend(version.content.blob()) } else { newest.push(version) }
         }
     }
-    titan_collections::sort_by_key(&mut newest, |Version { content, location, .. }| {
-        let is_replaced = content.blob().is_some_and(|blob| replaced.contains(&blob));
-        (content.is_unchanged(), *content == PlacedContent::Deleted, *location != Location::AtPath, is_replaced)
+    titan_collections::sort_by_key(&mut newest, |OutputVersion { content, location, .. }| {
+        let is_replaced = content.blob().is_some_and(|blob| replaced_blobs.contains(&blob));
+        (
+            content.is_unchanged(),
+            *content == CommittedContent::Deleted,
+            *location != VersionLocation::AtPath,
+            is_replaced,
+        )
     });
     newest
 }
 
-/// Independent tasks do not conflict on a directory. It gets the latest time, and the permissions that all have left.
-fn merge_directories(versions: &mut [Version]) {
-    let directories = versions.iter().filter(|it| it.content == PlacedContent::Folder).filter_map(|it| it.attributes);
-    let merged = directories
-        .reduce(|one, other| Attributes { mode: one.mode & other.mode, mtime_ns: one.mtime_ns.max(other.mtime_ns) });
-    if let [first @ Version { content: PlacedContent::Folder, .. }, ..] = versions {
+/// Merges the attributes of directory versions into the first one, because directories never conflict. The result has
+/// the latest modification time and the intersection of the permissions.
+fn merge_directories(versions: &mut [OutputVersion]) {
+    let directories = versions
+        .iter()
+        .filter(|version| version.content == CommittedContent::Directory)
+        .filter_map(|version| version.attributes);
+    let merged =
+        directories.reduce(|a, b| FileAttributes { mode: a.mode & b.mode, mtime_ns: a.mtime_ns.max(b.mtime_ns) });
+    if let [first @ OutputVersion { content: CommittedContent::Directory, .. }, ..] = versions {
         first.attributes = merged;
     }
 }
 
-fn without_file(Entry { place, mode, mtime_ns, .. }: Entry, kind: LocalKind) -> Local {
-    Local { place, path: PathBuf::new(), mode, mtime_ns, kind }
+fn synthetic_entry(FileEntry { path: task_path, mode, mtime_ns, .. }: FileEntry, kind: InputFileKind) -> InputFile {
+    InputFile { task_path, local_path: PathBuf::new(), mode, mtime_ns, kind }
 }
 
-fn removal(place: &[u8]) -> Local {
-    without_file(Entry::directory(place.to_vec()).into_removal(), LocalKind::Folder)
+fn removal(task_path: &[u8]) -> InputFile {
+    synthetic_entry(FileEntry::directory(task_path.to_vec()).into_removal(), InputFileKind::Directory)
 }
 
-/// Finds a version in the store. One that is not there is still where it was written, though the user may have edited it.
+/// Returns the input file that provides `version`.
+///
+/// The copy in the version store is preferred. Without one, the file is read at its committed path, where the user may
+/// have edited it.
 fn locate(
-    place: &[u8],
+    task_path: &[u8],
     root: &Path,
-    written_at: &[u8],
-    version: &Version,
-    contents: &Contents,
-) -> Result<Local, InputError> {
+    committed_path: &[u8],
+    version: &OutputVersion,
+    hasher: &InputHasher,
+) -> Result<InputFile, InputError> {
     let read = |path: &Path, metadata: std::io::Result<fs::Metadata>| {
-        let local = metadata.and_then(|metadata| Local::new(place.to_vec(), path.to_owned(), &metadata));
-        local.map_err(|error| InputError::unreadable(path, error))?.ok_or_else(|| InputError::Changed(path.to_owned()))
+        let file = metadata.and_then(|metadata| InputFile::new(task_path.to_vec(), path.to_owned(), &metadata));
+        file.map_err(|error| InputError::unreadable(path, error))?.ok_or_else(|| InputError::Changed(path.to_owned()))
     };
-    let as_written = |local: Local| match version.attributes {
-        Some(Attributes { mode, mtime_ns }) => Local { mode, mtime_ns, ..local },
-        None => local,
+    let with_attributes = |file: InputFile| match version.attributes {
+        Some(FileAttributes { mode, mtime_ns }) => InputFile { mode, mtime_ns, ..file },
+        None => file,
     };
-    let source = &at(root, path_of(written_at));
-    let directory = Entry::directory(place.to_vec());
-    if contents.store.is_outdated(version.task, written_at) {
-        let metadata = if version.content.is_symlink() { source.symlink_metadata() } else { source.metadata() };
-        return if metadata.is_ok() { read(source, metadata) } else { Ok(removal(place)) };
+    let local_path = &resolve_path(root, path_from_bytes(committed_path));
+    let directory = FileEntry::directory(task_path.to_vec());
+    if hasher.store.is_outdated(version.task, committed_path) {
+        let metadata = if version.content.is_symlink() { local_path.symlink_metadata() } else { local_path.metadata() };
+        return if metadata.is_ok() { read(local_path, metadata) } else { Ok(removal(task_path)) };
     }
     match version.content {
-        PlacedContent::Deleted => Ok(removal(place)),
-        PlacedContent::Folder | PlacedContent::UnchangedDirectory => match source.is_dir() {
-            true => read(source, source.metadata()).map(as_written),
-            false => Ok(as_written(without_file(directory, LocalKind::Folder))),
+        CommittedContent::Deleted => Ok(removal(task_path)),
+        CommittedContent::Directory | CommittedContent::UnchangedDirectory => match local_path.is_dir() {
+            true => read(local_path, local_path.metadata()).map(with_attributes),
+            false => Ok(with_attributes(synthetic_entry(directory, InputFileKind::Directory))),
         },
-        PlacedContent::Symlink(blob) | PlacedContent::UnchangedSymlink(blob) => {
-            let target = fs::read(contents.store.path(blob)).map_err(|error| InputError::unreadable(source, error))?;
-            Ok(without_file(directory, LocalKind::Link { target }))
+        CommittedContent::Symlink(blob) | CommittedContent::UnchangedSymlink(blob) => {
+            let target =
+                fs::read(hasher.store.path(blob)).map_err(|error| InputError::unreadable(local_path, error))?;
+            Ok(synthetic_entry(directory, InputFileKind::Symlink { target }))
         }
-        PlacedContent::Link => read(source, source.symlink_metadata()),
-        PlacedContent::File(blob) | PlacedContent::UnchangedInput(blob) => {
-            // In this order, because a version is stored before its file is replaced.
-            let current = read(source, source.metadata());
-            let Some(stored) = Some(contents.store.path(blob)).filter(|copy| copy.exists()) else { return current };
-            match current.as_ref().map(|local| &local.kind) {
-                // Formats up to 3 have no attributes, and those of the stored copy may be another file's.
-                Ok(&LocalKind::File { stamp })
-                    if version.attributes.is_none() && contents.blob(source, stamp).ok() == Some(blob) =>
+        CommittedContent::LegacySymlink => read(local_path, local_path.symlink_metadata()),
+        CommittedContent::File(blob) | CommittedContent::UnchangedInput(blob) => {
+            // Read the project's file before checking the store. A version is stored before its file is replaced, so
+            // this order cannot miss both.
+            let current = read(local_path, local_path.metadata());
+            let Some(stored_path) = Some(hasher.store.path(blob)).filter(|copy| copy.exists()) else { return current };
+            match current.as_ref().map(|file| &file.kind) {
+                // Journal formats up to 3 record no attributes, and the stored copy may have those of another file with
+                // the same content.
+                Ok(&InputFileKind::File { stamp })
+                    if version.attributes.is_none() && hasher.hash(local_path, stamp).ok() == Some(blob) =>
                 {
                     current
                 }
-                _ => read(&stored, stored.metadata()).map(as_written),
+                _ => read(&stored_path, stored_path.metadata()).map(with_attributes),
             }
         }
     }

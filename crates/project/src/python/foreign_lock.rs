@@ -7,12 +7,12 @@ use pep440_rs::{Version, VersionSpecifiers};
 use titan_config::Error;
 use titan_config::text::printable;
 
-use super::pyproject::{items, normalized_name, read_toml, text};
+use super::pyproject::{get_array, get_str, normalized_name, read_toml};
 
-pub(super) const POETRY: &str = "poetry.lock";
-pub(super) const PIPENV: &str = "Pipfile.lock";
+pub(super) const POETRY_LOCK: &str = "poetry.lock";
+pub(super) const PIPFILE_LOCK: &str = "Pipfile.lock";
 
-/// What a lock file adds to the resolution.
+/// The requirements and constraints from a Poetry or Pipenv lock file.
 #[derive(Debug, Default)]
 pub(super) struct ForeignLock {
     pub(super) file: &'static str,
@@ -20,36 +20,36 @@ pub(super) struct ForeignLock {
     pub(super) constraints: Vec<String>,
     /// Locked git commits. They replace the branches that the project names.
     pub(super) overrides: Vec<String>,
-    /// What could not be translated.
+    /// The packages that could not be translated.
     skipped: Vec<String>,
-    /// The packages that the `Pipfile` asks for and the lock file lacks, or has in another version.
+    /// The packages that the `Pipfile` requires, but that the lock file omits or pins to an incompatible version.
     outdated: Vec<String>,
 }
 
 impl ForeignLock {
     pub(super) fn read(directory: &Path) -> Option<Self> {
-        let file = [POETRY, PIPENV].into_iter().find(|file| directory.join(file).is_file())?;
+        let file = [POETRY_LOCK, PIPFILE_LOCK].into_iter().find(|file| directory.join(file).is_file())?;
         let mut lock = Self { file, ..Self::default() };
         let path = directory.join(file);
-        let read = if file == POETRY { lock.read_poetry(&path) } else { lock.read_pipenv(&path) };
-        lock.skipped.extend(read.err().map(|error| format!("any package ({})", error.problem)));
+        let result = if file == POETRY_LOCK { lock.read_poetry(&path) } else { lock.read_pipenv(&path) };
+        lock.skipped.extend(result.err().map(|error| format!("any package ({})", error.problem)));
         lock.skipped.dedup();
         Some(lock)
     }
 
-    pub(super) fn hint(&self) -> String {
+    pub(super) fn usage_hint(&self) -> String {
         format!("to use {}, {}", self.file, self.export_hint())
     }
 
     /// Returns the hint for requirements that cannot be resolved.
     pub(super) fn update_hint(&self) -> String {
-        let tool = if self.file == POETRY { "poetry" } else { "pipenv" };
+        let tool = if self.file == POETRY_LOCK { "poetry" } else { "pipenv" };
         format!("if {} is outdated, run '{tool} lock'; otherwise {}", self.file, self.export_hint())
     }
 
     fn export_hint(&self) -> &'static str {
         match self.file {
-            POETRY => "export it with 'uv tool run --with poetry-plugin-export poetry export -o requirements.txt'",
+            POETRY_LOCK => "export it with 'uv tool run --with poetry-plugin-export poetry export -o requirements.txt'",
             _ => "export it with 'pipenv requirements > requirements.txt'",
         }
     }
@@ -64,15 +64,19 @@ impl ForeignLock {
         (!skipped.is_empty()).then(|| format!("cannot use {file} for {skipped}; {}", self.export_hint()))
     }
 
-    /// The file also lists the packages of extras and of other platforms, so its versions are only constraints.
+    /// Reads `poetry.lock`. Its versions become constraints rather than requirements, because it also lists the
+    /// packages of extras and of other platforms.
     fn read_poetry(&mut self, path: &Path) -> Result<(), Error> {
         let lock = read_toml(path)?;
-        let packages = items(&lock, "package");
+        let packages = get_array(&lock, "package");
         for package in packages {
-            let Some((name, version)) = text(package, "name").zip(text(package, "version")) else { continue };
-            let is_unique = packages.iter().filter(|other| text(other, "name") == Some(name)).count() == 1;
+            let Some((name, version)) = get_str(package, "name").zip(get_str(package, "version")) else { continue };
+            let is_unique = packages.iter().filter(|other| get_str(other, "name") == Some(name)).count() == 1;
             let commit = locked_commit(name, package);
-            match (text(package, "source.type"), text(package, "markers").or_else(|| text(package, "markers.main"))) {
+            match (
+                get_str(package, "source.type"),
+                get_str(package, "markers").or_else(|| get_str(package, "markers.main")),
+            ) {
                 (Some("directory" | "file" | "url"), _) => {}
                 (None, _) if is_unique => self.constraints.push(format!("{name}=={version}")),
                 (None, Some(markers)) => self.constraints.push(format!("{name}=={version} ; {markers}")),
@@ -107,29 +111,41 @@ impl ForeignLock {
 }
 
 fn git_requirement(name: &str, url: &str, commit: &str, subdirectory: Option<&str>) -> String {
-    let inner = subdirectory.map(|path| format!("#subdirectory={path}")).unwrap_or_default();
-    format!("{name} @ git+{}@{commit}{inner}", url.trim_start_matches("git+"))
+    let fragment = subdirectory.map(|path| format!("#subdirectory={path}")).unwrap_or_default();
+    format!("{name} @ git+{}@{commit}{fragment}", url.trim_start_matches("git+"))
 }
 
-/// Returns the requirement for a git package in `poetry.lock`. uv does not accept the short form `user@host:path`.
+/// Returns the requirement for a git package in `poetry.lock`. Returns `None` for the short URL form `user@host:path`,
+/// which uv does not accept.
 fn locked_commit(name: &str, package: &toml::Value) -> Option<String> {
-    // Poetry writes this host name into the URL of a local repository.
-    let url = text(package, "source.url").filter(|url| url.contains("://"))?.replace("file://None/", "file:///");
-    Some(git_requirement(name, &url, text(package, "source.resolved_reference")?, text(package, "source.subdirectory")))
+    // Poetry writes the host name `None` into the URL of a local repository.
+    let url = get_str(package, "source.url").filter(|url| url.contains("://"))?.replace("file://None/", "file:///");
+    Some(git_requirement(
+        name,
+        &url,
+        get_str(package, "source.resolved_reference")?,
+        get_str(package, "source.subdirectory"),
+    ))
 }
 
 fn outdated_packages(pipfile: &toml::Value, lock: &serde_json::Value) -> Vec<String> {
-    let is_outdated = |(name, wanted): &(&String, &toml::Value)| {
+    let is_outdated = |(name, requirement): &(&String, &toml::Value)| {
         let mut packages = lock["default"].as_object().into_iter().flatten();
-        let Some((_, locked)) = packages.find(|(other, _)| normalized_name(other) == normalized_name(name)) else {
-            // Pipenv leaves out the packages of other platforms, whose markers are keys of the table.
-            return wanted.as_table().is_none_or(|it| it.keys().all(|key| ["version", "extras"].contains(&&**key)));
+        let Some((_, locked)) = packages.find(|(locked_name, _)| normalized_name(locked_name) == normalized_name(name))
+        else {
+            // Pipenv omits the packages of other platforms. Their markers appear as extra keys of the table.
+            return requirement
+                .as_table()
+                .is_none_or(|table| table.keys().all(|key| ["version", "extras"].contains(&&**key)));
         };
-        let allowed =
-            wanted.as_str().or_else(|| text(wanted, "version")).and_then(|it| it.parse::<VersionSpecifiers>().ok());
-        let version = locked["version"].as_str().and_then(|it| it.trim_start_matches('=').parse::<Version>().ok());
+        let allowed = requirement
+            .as_str()
+            .or_else(|| get_str(requirement, "version"))
+            .and_then(|version| version.parse::<VersionSpecifiers>().ok());
+        let version =
+            locked["version"].as_str().and_then(|version| version.trim_start_matches('=').parse::<Version>().ok());
         allowed.zip(version).is_some_and(|(allowed, version)| !allowed.contains(&version))
     };
-    let wanted = pipfile.get("packages").and_then(toml::Value::as_table).into_iter().flatten();
-    wanted.filter(is_outdated).map(|(name, _)| name.clone()).collect()
+    let requirements = pipfile.get("packages").and_then(toml::Value::as_table).into_iter().flatten();
+    requirements.filter(is_outdated).map(|(name, _)| name.clone()).collect()
 }

@@ -3,16 +3,17 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use titan_proto::files::CACHE_MARKERS;
+use titan_proto::files::CACHE_MARKER_FILES;
 
-/// Number of directories without an `__init__.py` that may lead to a package, as in `src/namespace/package`.
-const MAX_PLAIN_DIRECTORIES: u32 = 2;
-const NATIVE_SOURCES: [&str; 13] = ["c", "cc", "cpp", "cxx", "h", "hpp", "cu", "cuh", "f", "f90", "pyx", "pxd", "rs"];
+/// Maximum number of directories without an `__init__.py` on the way to a package, as in `src/namespace/package`.
+const MAX_NON_PACKAGE_DEPTH: u32 = 2;
+const NATIVE_SOURCE_EXTENSIONS: [&str; 13] =
+    ["c", "cc", "cpp", "cxx", "h", "hpp", "cu", "cuh", "f", "f90", "pyx", "pxd", "rs"];
 
-pub(super) fn modules(source: &Path) -> Vec<PathBuf> {
-    let mut found = Vec::new();
-    let mut pending = vec![(source.to_owned(), MAX_PLAIN_DIRECTORIES)];
-    while let Some((directory, plain_directories)) = pending.pop() {
+pub(super) fn find_modules(source: &Path) -> Vec<PathBuf> {
+    let mut modules = Vec::new();
+    let mut pending = vec![(source.to_owned(), MAX_NON_PACKAGE_DEPTH)];
+    while let Some((directory, depth_budget)) = pending.pop() {
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
             let Ok(kind) = entry.file_type() else { continue };
             let path = entry.path();
@@ -23,26 +24,30 @@ pub(super) fn modules(source: &Path) -> Vec<PathBuf> {
                 None => false,
             };
             if kind.is_file() && is_generated {
-                found.push(path);
+                modules.push(path);
             } else if kind.is_dir()
                 && !name.contains('.')
-                && !CACHE_MARKERS.iter().any(|marker| path.join(marker).exists())
-                && let Some(remaining) = plain_directories.checked_sub(u32::from(!path.join("__init__.py").exists()))
+                && !CACHE_MARKER_FILES.iter().any(|marker| path.join(marker).exists())
+                && let Some(remaining) = depth_budget.checked_sub(u32::from(!path.join("__init__.py").exists()))
             {
                 pending.push((path, remaining));
             }
         }
     }
-    found
+    modules
 }
 
-/// Returns true if the tree has extension modules, and all of them are newer than its native source files.
+/// Returns `true` if the tree has extension modules, and all of them are newer than its native source files.
 pub(super) fn has_current_extensions(source: &Path) -> bool {
-    let modified = |path: &Path, extensions: &[&str]| {
+    let modified_time = |path: &Path, extensions: &[&str]| {
         extensions.contains(&path.extension()?.to_str()?).then(|| fs::metadata(path).ok()?.modified().ok())?
     };
-    modules(source).iter().filter_map(|module| modified(module, &["so"])).min().is_some_and(|built| {
-        let files = ignore::Walk::new(source).flatten();
-        files.filter_map(|file| modified(file.path(), &NATIVE_SOURCES)).all(|edited| edited < built)
-    })
+    find_modules(source).iter().filter_map(|module| modified_time(module, &["so"])).min().is_some_and(
+        |oldest_build_time| {
+            let files = ignore::Walk::new(source).flatten();
+            files
+                .filter_map(|file| modified_time(file.path(), &NATIVE_SOURCE_EXTENSIONS))
+                .all(|edit_time| edit_time < oldest_build_time)
+        },
+    )
 }

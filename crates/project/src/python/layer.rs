@@ -3,10 +3,11 @@
 //! Its files, relative to `site-packages`:
 //!
 //! - `titan-project.pth` and `_titan_project.py`: activate the layer of a task's batch.
-//! - `titan-layers/batch-ID` and `titan-layers/latest`: the hash of a layer. Batches that run at the same time may differ.
+//! - `titan-layers/batch-ID` and `titan-layers/latest`: the hash of a layer. Concurrent batches may use different
+//!   layers.
 //! - `titan-layers/HASH/sites/N`: the installed files of a package.
 //! - `titan-layers/HASH/sources`: the packages' directories in the project, one per line.
-//! - `titan-layers/HASH/generated`: modules that the builds have written into the project, and git usually ignores.
+//! - `titan-layers/HASH/generated`: modules that builds wrote into the project, which git usually ignores.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -15,75 +16,79 @@ use std::{fs, io};
 use sha2::{Digest, Sha256};
 use titan_config::Error;
 use titan_proto::files::BlobId;
-use titan_store::{make_folders, write_file};
+use titan_store::{create_private_dir_all, write_private_file};
 
-use super::wheels::children;
-use super::{Context, backend, generated};
+use super::wheels::sorted_children;
+use super::{BuildContext, backend, generated};
 
-const LAYERS: &str = "titan-layers";
-const LATEST: &str = "latest";
+const LAYERS_DIR: &str = "titan-layers";
+const LATEST_FILE: &str = "latest";
 /// A Python expression for the task's copy of the project.
-const TASK_ROOT: &str = "__import__('_titan_project').ROOT";
-/// Installer records, which differ between equal builds.
-const UNHASHED: [&str; 3] = ["RECORD", "direct_url.json", "uv_cache.json"];
+const TASK_ROOT_EXPR: &str = "__import__('_titan_project').ROOT";
+/// Installer metadata, which differs between otherwise identical builds.
+const UNHASHED_FILES: [&str; 3] = ["RECORD", "direct_url.json", "uv_cache.json"];
 
 /// Builds the layer of a batch, and returns its directory.
-pub(super) async fn build(context: &Context<'_>, packages: &[PathBuf], batch: &str) -> Result<PathBuf, Error> {
+pub(super) async fn build(context: &BuildContext<'_>, packages: &[PathBuf], batch_id: &str) -> Result<PathBuf, Error> {
     let root = &context.dependencies.root;
-    let top = context.scratch.join("layer");
-    let layers = top.join(LAYERS);
+    let output_dir = context.scratch_dir.join("layer");
+    let layers_dir = output_dir.join(LAYERS_DIR);
     let mut sources = Vec::new();
-    let layer = layers.join("new");
-    make_folders(&top.join("bin"))?;
+    let layer_dir = layers_dir.join("new");
+    create_private_dir_all(&output_dir.join("bin"))?;
     for (index, package) in packages.iter().enumerate() {
-        let site = layer.join("sites").join(index.to_string());
-        make_folders(&site)?;
-        backend::install(context, package, &site).await?;
-        for script in children(&site.join("bin")) {
-            fs::rename(&script, top.join("bin").join(script.file_name().unwrap_or_default()))?;
+        let site_dir = layer_dir.join("sites").join(index.to_string());
+        create_private_dir_all(&site_dir)?;
+        backend::install(context, package, &site_dir).await?;
+        for script in sorted_children(&site_dir.join("bin")) {
+            fs::rename(&script, output_dir.join("bin").join(script.file_name().unwrap_or_default()))?;
         }
-        if let Ok(inner) = package.strip_prefix(root) {
-            relocate(&site, &root.to_string_lossy())?;
-            for module in generated::modules(package) {
-                let copy = layer.join("generated").join(module.strip_prefix(root).map_err(Error::local)?);
-                make_folders(&copy.with_file_name(""))?;
+        if let Ok(relative_path) = package.strip_prefix(root) {
+            relocate(&site_dir, &root.to_string_lossy())?;
+            for module in generated::find_modules(package) {
+                let copy = layer_dir.join("generated").join(module.strip_prefix(root).map_err(Error::local)?);
+                create_private_dir_all(&copy.with_file_name(""))?;
                 fs::copy(module, copy)?;
             }
-            sources.extend([inner.as_os_str().as_bytes(), b"\n"].concat());
+            sources.extend([relative_path.as_os_str().as_bytes(), b"\n"].concat());
         }
     }
-    write_file(&layer.join("sources"), &sources)?;
-    let hash = hash_tree(&layer)?.to_string();
-    fs::rename(layer, layers.join(&hash))?;
-    write_file(&layers.join(format!("batch-{batch}")), hash.as_bytes())?;
-    write_file(&layers.join(LATEST), hash.as_bytes())?;
-    write_file(&top.join("_titan_project.py"), include_bytes!("activate_layer.py"))?;
-    write_file(&top.join("titan-project.pth"), b"import _titan_project\n")?;
-    Ok(top)
+    write_private_file(&layer_dir.join("sources"), &sources)?;
+    let hash = hash_tree(&layer_dir)?.to_string();
+    fs::rename(layer_dir, layers_dir.join(&hash))?;
+    write_private_file(&layers_dir.join(format!("batch-{batch_id}")), hash.as_bytes())?;
+    write_private_file(&layers_dir.join(LATEST_FILE), hash.as_bytes())?;
+    write_private_file(&output_dir.join("_titan_project.py"), include_bytes!("activate_layer.py"))?;
+    write_private_file(&output_dir.join("titan-project.pth"), b"import _titan_project\n")?;
+    Ok(output_dir)
 }
 
-/// Returns the hash of the layer in a directory, if that is one.
-pub(super) fn hash_of(directory: &Path) -> Option<Vec<u8>> {
-    fs::read(directory.join(LAYERS).join(LATEST)).ok()
+/// Returns the hash of the layer in `directory`, or `None` if the directory holds no layer.
+pub(super) fn read_hash(directory: &Path) -> Option<Vec<u8>> {
+    fs::read(directory.join(LAYERS_DIR).join(LATEST_FILE)).ok()
 }
 
-/// Points an editable install at the task directory. Backends write paths into `.pth` files, or into the import hooks beside them.
-fn relocate(site: &Path, root: &str) -> io::Result<()> {
-    let in_literals = |code: &str| {
+/// Points an editable install at the task directory, by rewriting the paths that build backends put into `.pth` files
+/// and the import hooks next to them.
+fn relocate(site_dir: &Path, root: &str) -> io::Result<()> {
+    let rewrite_literals = |code: &str| {
         let literals = ['\'', '"'].into_iter().flat_map(|quote| [(quote, quote), (quote, '/')]);
         literals.fold(code.to_owned(), |code, (quote, next)| {
-            code.replace(&format!("{quote}{root}{next}"), &format!("{TASK_ROOT} + {quote}{next}"))
+            code.replace(&format!("{quote}{root}{next}"), &format!("{TASK_ROOT_EXPR} + {quote}{next}"))
         })
     };
-    let in_pth = |line: &str| match line.strip_prefix(root).filter(|rest| rest.is_empty() || rest.starts_with('/')) {
+    let rewrite_pth_line = |line: &str| match line
+        .strip_prefix(root)
+        .filter(|rest| rest.is_empty() || rest.starts_with('/'))
+    {
         // A JSON string is also a Python string.
-        Some(rest) => format!("import sys; sys.path.append({TASK_ROOT} + {})\n", serde_json::Value::from(rest)),
-        None => in_literals(line) + "\n",
+        Some(rest) => format!("import sys; sys.path.append({TASK_ROOT_EXPR} + {})\n", serde_json::Value::from(rest)),
+        None => rewrite_literals(line) + "\n",
     };
-    for path in children(site) {
+    for path in sorted_children(site_dir) {
         match (path.extension().and_then(|extension| extension.to_str()), fs::read_to_string(&path)) {
-            (Some("pth"), Ok(text)) => fs::write(&path, text.lines().map(in_pth).collect::<String>())?,
-            (Some("py"), Ok(text)) => fs::write(&path, in_literals(&text))?,
+            (Some("pth"), Ok(text)) => fs::write(&path, text.lines().map(rewrite_pth_line).collect::<String>())?,
+            (Some("py"), Ok(text)) => fs::write(&path, rewrite_literals(&text))?,
             _ => {}
         }
     }
@@ -91,12 +96,12 @@ fn relocate(site: &Path, root: &str) -> io::Result<()> {
 }
 
 fn hash_tree(path: &Path) -> io::Result<BlobId> {
-    let mut hash = Sha256::new().chain_update(path.file_name().unwrap_or_default().as_bytes()).chain_update([0]);
-    if path.is_file() && !UNHASHED.iter().any(|name| path.ends_with(name)) {
-        hash.update(fs::read(path)?);
+    let mut hasher = Sha256::new().chain_update(path.file_name().unwrap_or_default().as_bytes()).chain_update([0]);
+    if path.is_file() && !UNHASHED_FILES.iter().any(|name| path.ends_with(name)) {
+        hasher.update(fs::read(path)?);
     }
-    for child in children(path) {
-        hash.update(hash_tree(&child)?.0);
+    for child in sorted_children(path) {
+        hasher.update(hash_tree(&child)?.0);
     }
-    Ok(BlobId(hash.finalize().into()))
+    Ok(BlobId(hasher.finalize().into()))
 }

@@ -1,4 +1,4 @@
-//! Reads the virtual environment in the project, which is what a local run uses.
+//! Reads the project's own virtual environment, which a local run would use.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use titan_collections::SortedMap;
 
 use super::pyproject::normalized_name;
-use super::wheels::children;
+use super::wheels::sorted_children;
 
-const DIRECTORIES: [&str; 2] = [".venv", "venv"];
+const VENV_DIR_NAMES: [&str; 2] = [".venv", "venv"];
 
 #[derive(Debug)]
 pub struct LocalVenv {
-    /// The name of its directory.
+    /// The name of the environment's directory.
     pub name: &'static str,
     pub(super) python_version: String,
     site_packages: PathBuf,
@@ -20,12 +20,12 @@ pub struct LocalVenv {
 
 impl LocalVenv {
     pub fn find(project: &Path) -> Option<Self> {
-        DIRECTORIES.into_iter().find_map(|name| {
+        VENV_DIR_NAMES.into_iter().find_map(|name| {
             let configuration = fs::read_to_string(project.join(name).join("pyvenv.cfg")).ok()?;
             let mut settings = configuration.lines().filter_map(|line| line.split_once('='));
             let (_, version) = settings.find(|(key, _)| ["version", "version_info"].contains(&key.trim()))?;
-            let libraries = children(&project.join(name).join("lib"));
-            let site_packages = libraries.iter().map(|it| it.join("site-packages")).find(|it| it.is_dir())?;
+            let libraries = sorted_children(&project.join(name).join("lib"));
+            let site_packages = libraries.iter().map(|path| path.join("site-packages")).find(|path| path.is_dir())?;
             Some(Self { name, python_version: version.trim().to_owned(), site_packages })
         })
     }
@@ -36,13 +36,13 @@ impl LocalVenv {
 
     /// Returns the version of each package that was installed from an index.
     pub(super) fn versions(&self) -> SortedMap<String, String> {
-        let version = |path: PathBuf| {
+        let parse_dist_info = |path: PathBuf| {
             let (name, version) = path.file_name()?.to_str()?.strip_suffix(".dist-info")?.rsplit_once('-')?;
-            // A directory such as `~umpy-2.0.dist-info` is left from an interrupted upgrade.
+            // Skip directories such as `~umpy-2.0.dist-info`, which an interrupted upgrade leaves behind.
             let is_valid = name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
                 && version.parse::<pep440_rs::Version>().is_ok();
             (is_valid && !path.join("direct_url.json").exists()).then(|| (normalized_name(name), version.to_owned()))
         };
-        children(&self.site_packages).into_iter().filter_map(version).collect()
+        sorted_children(&self.site_packages).into_iter().filter_map(parse_dist_info).collect()
     }
 }

@@ -1,13 +1,17 @@
 //! Installs a project's Python environment on the hosts, before any task runs.
 //!
-//! uv resolves the dependencies on this machine. A host with uv and access to the package index installs them itself. Every other
-//! host is sent the unpacked wheels for its platform.
+//! uv resolves the dependencies on this machine. A host that has uv and can reach the package index installs them
+//! itself. Any other host receives the unpacked wheels for its platform.
 //!
-//! - This file: the requests to the hosts.
-//! - `dependencies`, `pyproject`, `foreign_lock`: the project's dependency files. `local_venv`: its own environment.
+//! This file sends the requests to the hosts. The submodules do the local work:
+//!
+//! - `dependencies`, `pyproject`, `foreign_lock`: read the project's dependency files.
+//! - `local_venv`: reads the project's own virtual environment.
 //! - `artifacts`: runs the steps `resolve`, `wheels` and `layer` once per `target`.
-//! - `backend`: builds a local package. `generated`: what that writes into the project. `uv`: runs uv.
-//! - `external`: notices edits of local packages outside the project.
+//! - `backend`: builds a local package.
+//! - `generated`: finds the modules that a build writes into the project.
+//! - `external`: detects edits to local packages outside the project.
+//! - `uv`: runs uv.
 
 mod artifacts;
 mod backend;
@@ -28,196 +32,203 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
-use artifacts::Artifacts;
+use artifacts::TargetArtifacts;
 pub(crate) use artifacts::environment_identity;
-pub use dependencies::Dependencies;
+pub use dependencies::PythonDependencies;
 pub(crate) use external::changed_packages;
 use futures_util::future::try_join_all;
 pub use local_venv::LocalVenv;
-use target::Target;
+use target::PythonTarget;
 use titan_agent::files::archive;
 use titan_collections::SortedMap;
 use titan_config::Error;
 use titan_config::cluster::{Host, Reach};
-use titan_launch::Launching;
-pub use titan_launch::helper::{Helper, HelperError, without_allocation};
-use titan_manager::Condition;
+use titan_launch::LaunchContext;
+pub use titan_launch::helper::{HelperClient, HelperError, storage_host};
+use titan_manager::LabelConstraint;
 use titan_proto::files::BlobId;
-use titan_proto::helper::{Python, Reply, Request};
+use titan_proto::helper::{HelperReply, HelperRequest, Python};
 use titan_spec::batch::Batch;
 use titan_store::dir::BatchDir;
 use tokio::sync::mpsc;
-use uv::Uv;
+use uv::UvCommand;
 
-/// Maximum duration of one step on a host. It may download gigabytes, or compile a package.
+/// Timeout for one step on a host, which may download gigabytes or compile a package.
 const STEP_TIMEOUT: Duration = Duration::from_secs(3_600);
-/// Number of archive parts that are read ahead of the connection.
-const READ_AHEAD: usize = 64;
+/// Number of archive chunks that are buffered ahead of the connection.
+const READ_AHEAD_CHUNKS: usize = 64;
 
-/// Why a host has no environment.
-enum Failure {
-    /// The batch can run on the other hosts.
+/// A failure to install the environment on a host.
+enum InstallError {
+    /// The host is unreachable. The batch can still run on the other hosts.
     Unreachable(HelperError),
     Fatal(Error),
 }
 
-impl From<Error> for Failure {
+impl From<Error> for InstallError {
     fn from(error: Error) -> Self {
         Self::Fatal(error)
     }
 }
 
-impl From<HelperError> for Failure {
+impl From<HelperError> for InstallError {
     fn from(error: HelperError) -> Self {
         match error {
-            HelperError::Failed(reason) => Self::Fatal(Error::usage(reason)),
-            HelperError::Launch(_) | HelperError::Lost(_) => Self::Unreachable(error),
+            HelperError::RequestFailed(reason) => Self::Fatal(Error::usage(reason)),
+            HelperError::Launch(_) | HelperError::ConnectionLost(_) => Self::Unreachable(error),
         }
     }
 }
 
-/// What the local steps for one target work with.
-struct Context<'a> {
-    dependencies: &'a Dependencies,
-    target: Target,
+/// The inputs shared by the local build steps for one target.
+struct BuildContext<'a> {
+    dependencies: &'a PythonDependencies,
+    target: PythonTarget,
     /// A directory for temporary files.
-    scratch: PathBuf,
+    scratch_dir: PathBuf,
     warn: &'a dyn Fn(&str),
 }
 
-impl Context<'_> {
-    fn uv(&self, arguments: &[&str]) -> Uv<'_> {
-        Uv::new(&self.dependencies.directory, arguments)
+impl BuildContext<'_> {
+    fn uv(&self, args: &[&str]) -> UvCommand<'_> {
+        UvCommand::new(&self.dependencies.directory, args)
     }
 }
 
-struct Installation<'a> {
+struct EnvironmentInstaller<'a> {
     key: BlobId,
-    dependencies: &'a Dependencies,
-    directory: &'a BatchDir,
-    artifacts: RefCell<SortedMap<Target, Rc<Artifacts<'a>>>>,
-    launching: Launching,
+    dependencies: &'a PythonDependencies,
+    batch_dir: &'a BatchDir,
+    artifacts: RefCell<SortedMap<PythonTarget, Rc<TargetArtifacts<'a>>>>,
+    launch_context: LaunchContext,
     progress: &'a dyn Fn(&str),
     warn: &'a dyn Fn(&str),
 }
 
-/// Installs the environment with this key on each host that may need it and lacks it.
+/// Installs the environment identified by `key` on each host that may need it and has not cached it.
 pub async fn install(
     batch: &Batch,
     key: BlobId,
-    directory: &BatchDir,
+    batch_dir: &BatchDir,
     progress: &dyn Fn(&str),
     warn: &dyn Fn(&str),
 ) -> Result<(), Error> {
-    let dependencies = Dependencies::read(&batch.root)?;
+    let dependencies = PythonDependencies::read(&batch.root)?;
     dependencies.warning().iter().for_each(|warning| warn(warning));
-    let name = format!("{}-{}-venv", directory.id(), std::process::id());
-    let installation = Installation {
+    let name = format!("{}-{}-venv", batch_dir.id(), std::process::id());
+    let installer = EnvironmentInstaller {
         key,
         dependencies: &dependencies,
-        directory,
+        batch_dir,
         artifacts: RefCell::default(),
-        launching: Launching::new(&batch.cluster, &name, Some(&directory.temporaries()))?,
+        launch_context: LaunchContext::new(&batch.cluster, &name, Some(&batch_dir.temp_files()))?,
         progress,
         warn,
     };
-    let install = async |(host, names): (Host, Vec<String>)| match Box::pin(installation.install(&host, names)).await {
-        Ok(()) => Ok(()),
-        Err(Failure::Unreachable(reason)) => {
-            warn(&format!("{}: cannot install the Python environment: {reason}", host.name));
-            Ok(())
-        }
-        Err(Failure::Fatal(Error { kind, problem, remedy })) => Err(Error {
-            kind,
-            problem: format!("cannot install the Python environment on {}: {problem}", host.name),
-            remedy,
-        }),
-    };
-    try_join_all(machines(batch).into_iter().map(install)).await.map(drop)
+    let install =
+        async |(host, host_names): (Host, Vec<String>)| match Box::pin(installer.install_on(&host, host_names)).await {
+            Ok(()) => Ok(()),
+            Err(InstallError::Unreachable(reason)) => {
+                warn(&format!("{}: cannot install the Python environment: {reason}", host.name));
+                Ok(())
+            }
+            Err(InstallError::Fatal(Error { kind, problem, remedy })) => Err(Error {
+                kind,
+                problem: format!("cannot install the Python environment on {}: {problem}", host.name),
+                remedy,
+            }),
+        };
+    try_join_all(target_machines(batch).into_iter().map(install)).await.map(drop)
 }
 
 /// Returns the machines to install on, each with the names of the hosts that use its cache.
-fn machines(batch: &Batch) -> Vec<(Host, Vec<String>)> {
+fn target_machines(batch: &Batch) -> Vec<(Host, Vec<String>)> {
     let jobs = || batch.jobs.iter().filter(|job| job.has_venv);
     let is_used = |host: &&Host| jobs().any(|job| may_run_on(job, host));
     let mut machines: Vec<(Host, Vec<String>)> = Vec::new();
     for host in batch.cluster.hosts.iter().filter(is_used) {
         let name = if let Reach::Slurm(node) = &host.reach { &node.pool } else { &host.name };
         match machines.iter_mut().find(|(machine, _)| machine.name == *name && machine.setup == host.setup) {
-            Some((_, names)) => names.push(host.name.clone()),
-            None => machines.push((Host { name: name.clone(), ..without_allocation(host) }, vec![host.name.clone()])),
+            Some((_, host_names)) => host_names.push(host.name.clone()),
+            None => machines.push((Host { name: name.clone(), ..storage_host(host) }, vec![host.name.clone()])),
         }
     }
     machines
 }
 
 pub fn may_run_on(job: &titan_spec::batch::Job, host: &Host) -> bool {
-    job.request.wanted.iter().all(|condition| may_hold(condition, host))
+    job.request.constraints.iter().all(|constraint| may_satisfy(constraint, host))
 }
 
-/// Returns false if the cluster file rules out that a host meets a condition.
-fn may_hold(Condition { label, value, negated }: &Condition, host: &Host) -> bool {
+/// Returns `false` if the labels in the cluster file show that `host` cannot satisfy the constraint.
+fn may_satisfy(LabelConstraint { label, value, negated }: &LabelConstraint, host: &Host) -> bool {
     let labels = host.labels.iter().map(|label| label.split_once('=').unwrap_or((label, "")));
     let mut labels = labels.chain([("name", host.name.as_str())]);
-    let holds = labels.any(|(name, given)| name == label && value.as_ref().is_none_or(|value| value == given));
-    // Only the agent knows these labels.
-    holds != *negated || label == "os" || label == "arch"
+    let has_label =
+        labels.any(|(name, host_value)| name == label && value.as_ref().is_none_or(|value| value == host_value));
+    // The `os` and `arch` labels are not known until the agent reports them.
+    has_label != *negated || label == "os" || label == "arch"
 }
 
-impl<'a> Installation<'a> {
-    fn artifacts(&self, target: Target) -> Result<Rc<Artifacts<'a>>, Error> {
+impl<'a> EnvironmentInstaller<'a> {
+    fn artifacts_for(&self, target: PythonTarget) -> Result<Rc<TargetArtifacts<'a>>, Error> {
         if let Some(artifacts) = self.artifacts.borrow().get(&target) {
             return Ok(Rc::clone(artifacts));
         }
-        let artifacts = Rc::new(Artifacts::new(self.dependencies, target.clone(), self.directory, self.warn)?);
+        let artifacts = Rc::new(TargetArtifacts::new(self.dependencies, target.clone(), self.batch_dir, self.warn)?);
         self.artifacts.borrow_mut().insert(target, Rc::clone(&artifacts));
         Ok(artifacts)
     }
 
-    async fn install(&self, host: &Host, hosts: Vec<String>) -> Result<(), Failure> {
-        let mut helper = Helper::connect(host, &self.launching).await?;
-        let Reply::Pythons(pythons) =
-            helper.ask(&Request::FindPythons { setup: host.setup.clone() }, STEP_TIMEOUT).await?
+    async fn install_on(&self, host: &Host, hosts: Vec<String>) -> Result<(), InstallError> {
+        let mut helper = HelperClient::connect(host, &self.launch_context).await?;
+        let HelperReply::Pythons(pythons) =
+            helper.request(&HelperRequest::FindPythons { setup: host.setup.clone() }, STEP_TIMEOUT).await?
         else {
-            return Err(HelperError::unexpected().into());
+            return Err(HelperError::unexpected_reply().into());
         };
-        let python = self.dependencies.choose(&pythons)?;
+        let python = self.dependencies.choose_interpreter(&pythons)?;
         if let Some(warning) = self.dependencies.version_warning(&python) {
             (self.warn)(&format!("{}: {warning}", host.name));
         }
-        let artifacts = self.artifacts(Target::of(&python).await)?;
-        let open = Request::OpenVenv { key: self.key, python: python.clone(), hosts };
-        let Reply::Missing { has_uv } = helper.ask(&open, STEP_TIMEOUT).await? else {
-            return self.update(host, &mut helper, &artifacts).await;
+        let artifacts = self.artifacts_for(PythonTarget::from_python(&python).await)?;
+        let open_request = HelperRequest::OpenVenv { key: self.key, python: python.clone(), hosts };
+        let HelperReply::VenvMissing { has_uv } = helper.request(&open_request, STEP_TIMEOUT).await? else {
+            return self.update_layer(host, &mut helper, &artifacts).await;
         };
         if !self.dependencies.matches(self.key) {
-            let problem =
+            let message =
                 "the dependency files have changed since the batch started, and the host lacks the old environment";
-            return Err(Error::usage(problem).with_hint("resume with --inputs new").into());
+            return Err(Error::usage(message).with_hint("resume with --inputs new").into());
         }
-        let lock = artifacts.lock().await?;
-        let file = self.dependencies.file_names();
-        let version = version(&python);
-        (self.progress)(&format!("{}: installing the packages of {file} for Python {version}", host.name));
-        let tries_itself = has_uv && (!lock.has_local_files || matches!(host.reach, Reach::Local));
-        if !tries_itself || !install_locked(&mut helper, &lock.text).await? {
-            send(&mut helper, artifacts.wheels().await?).await?;
+        let resolution = artifacts.resolution().await?;
+        let file_names = self.dependencies.file_names();
+        let version = format_version(&python);
+        (self.progress)(&format!("{}: installing the packages of {file_names} for Python {version}", host.name));
+        let host_can_install = has_uv && (!resolution.has_local_files || matches!(host.reach, Reach::Local));
+        if !host_can_install || !install_locked(&mut helper, &resolution.pylock).await? {
+            send_directory(&mut helper, artifacts.wheels().await?).await?;
         }
         if let Some(layer) = artifacts.layer().await? {
-            send(&mut helper, layer).await?;
+            send_directory(&mut helper, layer).await?;
         }
-        Ok(helper.ask(&Request::FinishVenv, STEP_TIMEOUT).await.map(drop)?)
+        Ok(helper.request(&HelperRequest::FinishVenv, STEP_TIMEOUT).await.map(drop)?)
     }
 
     /// Adds the batch's project layer to a cached environment.
-    async fn update(&self, host: &Host, helper: &mut Helper, artifacts: &Artifacts<'_>) -> Result<(), Failure> {
+    async fn update_layer(
+        &self,
+        host: &Host,
+        helper: &mut HelperClient,
+        artifacts: &TargetArtifacts<'_>,
+    ) -> Result<(), InstallError> {
         if self.key != self.dependencies.key || !self.dependencies.may_have_local_packages {
             return Ok(());
         }
         let Some(layer) = artifacts.layer().await? else { return Ok(()) };
-        send(helper, layer).await?;
-        match helper.ask(&Request::FinishVenv, STEP_TIMEOUT).await {
-            Err(HelperError::Failed(reason)) => (self.warn)(&format!(
+        send_directory(helper, layer).await?;
+        match helper.request(&HelperRequest::FinishVenv, STEP_TIMEOUT).await {
+            Err(HelperError::RequestFailed(reason)) => (self.warn)(&format!(
                 "{}: using an earlier build of the project's packages, because the agent cannot update them: {reason}",
                 host.name
             )),
@@ -227,10 +238,10 @@ impl<'a> Installation<'a> {
     }
 }
 
-/// Lets the host download the packages. Returns false if it cannot.
-async fn install_locked(helper: &mut Helper, lock: &str) -> Result<bool, HelperError> {
-    match helper.ask(&Request::InstallLocked { lock: lock.to_owned() }, STEP_TIMEOUT).await {
-        Err(HelperError::Failed(reason)) => {
+/// Asks the host to download and install the locked packages itself. Returns `false` if it cannot.
+async fn install_locked(helper: &mut HelperClient, lock: &str) -> Result<bool, HelperError> {
+    match helper.request(&HelperRequest::InstallLocked { lock: lock.to_owned() }, STEP_TIMEOUT).await {
+        Err(HelperError::RequestFailed(reason)) => {
             tracing::info!(reason, "a host cannot install the Python packages itself");
             Ok(false)
         }
@@ -239,18 +250,18 @@ async fn install_locked(helper: &mut Helper, lock: &str) -> Result<bool, HelperE
 }
 
 /// Sends the contents of a directory into the environment's `site-packages`.
-async fn send(helper: &mut Helper, directory: &Path) -> Result<(), Failure> {
-    let (sender, mut parts) = mpsc::channel(READ_AHEAD);
+async fn send_directory(helper: &mut HelperClient, directory: &Path) -> Result<(), InstallError> {
+    let (sender, mut chunks) = mpsc::channel(READ_AHEAD_CHUNKS);
     let directory = PathBuf::from(directory);
     let pack =
-        move || archive::pack_all(&directory, &mut |part| sender.blocking_send(part).map_err(std::io::Error::other));
-    let packing = tokio::task::spawn_blocking(pack);
-    while let Some(part) = parts.recv().await {
-        helper.send(&Request::Data(part.into())).await?;
+        move || archive::pack_all(&directory, &mut |chunk| sender.blocking_send(chunk).map_err(std::io::Error::other));
+    let pack_task = tokio::task::spawn_blocking(pack);
+    while let Some(chunk) = chunks.recv().await {
+        helper.send(&HelperRequest::Data(chunk.into())).await?;
     }
-    Ok(packing.await.map_err(Error::local)?.map_err(Error::local)?)
+    Ok(pack_task.await.map_err(Error::local)?.map_err(Error::local)?)
 }
 
-fn version(python: &Python) -> String {
+fn format_version(python: &Python) -> String {
     python.version.map(|number| number.to_string()).join(".")
 }

@@ -5,10 +5,10 @@ use std::{fs, io};
 
 use fast_glob::glob_match;
 use titan_config::Error;
-use titan_config::paths::named;
+use titan_config::paths::error_with_path;
 use toml::{Table, Value};
 
-pub(super) const PROJECT: &str = "pyproject.toml";
+pub(super) const PYPROJECT_TOML: &str = "pyproject.toml";
 
 /// Reads a TOML file. A missing file is an empty table.
 pub(super) fn read_toml(path: &Path) -> Result<Value, Error> {
@@ -18,7 +18,7 @@ pub(super) fn read_toml(path: &Path) -> Result<Value, Error> {
             .map(Value::Table)
             .map_err(|error: toml::de::Error| Error::usage(format!("{}: {}", path.display(), error.message()))),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Value::Table(Table::new())),
-        Err(error) => Err(Error::usage(named(path, &error))),
+        Err(error) => Err(Error::usage(error_with_path(path, &error))),
     }
 }
 
@@ -26,33 +26,34 @@ pub(super) fn get<'v>(value: &'v Value, dotted_key: &str) -> Option<&'v Value> {
     dotted_key.split('.').try_fold(value, |value, key| value.get(key))
 }
 
-pub(super) fn text<'v>(value: &'v Value, dotted_key: &str) -> Option<&'v str> {
+pub(super) fn get_str<'v>(value: &'v Value, dotted_key: &str) -> Option<&'v str> {
     get(value, dotted_key)?.as_str()
 }
 
-pub(super) fn items<'v>(value: &'v Value, dotted_key: &str) -> &'v [Value] {
+pub(super) fn get_array<'v>(value: &'v Value, dotted_key: &str) -> &'v [Value] {
     get(value, dotted_key).and_then(Value::as_array).map_or(&[], Vec::as_slice)
 }
 
-/// Returns the spelling of a package's name that lock files use.
+/// Normalizes a package name to the form that lock files use.
 pub(super) fn normalized_name(name: &str) -> String {
     name.to_lowercase().replace(['_', '.'], "-")
 }
 
-/// Returns true if the project itself is installed, and not only its dependencies.
-pub(super) fn is_package(directory: &Path, project: &Value) -> bool {
-    let declared = ["tool.uv.package", "tool.poetry.package-mode"].iter().find_map(|key| get(project, key)?.as_bool());
-    // A script of this name may do anything else, such as download data.
+/// Returns `true` if the project itself is installed, and not only its dependencies.
+pub(super) fn is_package(directory: &Path, pyproject: &Value) -> bool {
+    let declared =
+        ["tool.uv.package", "tool.poetry.package-mode"].iter().find_map(|key| get(pyproject, key)?.as_bool());
+    // A `setup.py` that uses neither library may be an unrelated script, such as one that downloads data.
     let setup = fs::read(directory.join("setup.py")).unwrap_or_default();
     let has_setup = ["setuptools", "distutils"].iter().any(|name| String::from_utf8_lossy(&setup).contains(name));
-    declared.unwrap_or(project.get("build-system").is_some() || has_setup)
+    declared.unwrap_or(pyproject.get("build-system").is_some() || has_setup)
 }
 
 /// Returns the dependency groups that `uv run` installs.
-pub(super) fn default_groups(project: &Value) -> Vec<&str> {
-    let groups = project.get("dependency-groups").and_then(Value::as_table).into_iter().flat_map(Table::keys);
-    let groups = groups.map(String::as_str).chain(get(project, "tool.uv.dev-dependencies").map(|_| "dev"));
-    match get(project, "tool.uv.default-groups") {
+pub(super) fn default_groups(pyproject: &Value) -> Vec<&str> {
+    let groups = pyproject.get("dependency-groups").and_then(Value::as_table).into_iter().flat_map(Table::keys);
+    let groups = groups.map(String::as_str).chain(get(pyproject, "tool.uv.dev-dependencies").map(|_| "dev"));
+    match get(pyproject, "tool.uv.default-groups") {
         Some(Value::Array(names)) => names.iter().filter_map(Value::as_str).collect(),
         Some(_) => groups.collect(),
         None => groups.filter(|name| *name == "dev").collect(),
@@ -61,37 +62,38 @@ pub(super) fn default_groups(project: &Value) -> Vec<&str> {
 
 /// A uv workspace. Its paths are relative to the project.
 #[derive(Default)]
-pub(super) struct Workspace {
+pub(super) struct UvWorkspace {
     pub(super) root: PathBuf,
     pub(super) members: Vec<PathBuf>,
 }
 
-/// Finds the workspace of which the project in a directory is the root or a member.
-pub(super) fn workspace(directory: &Path) -> Option<Workspace> {
-    directory.ancestors().enumerate().find_map(|(depth, above)| {
-        let project = read_toml(&above.join(PROJECT)).ok()?;
-        let workspace = get(&project, "tool.uv.workspace")?;
+/// Finds the workspace that has the project in `directory` as its root or as a member.
+pub(super) fn find_workspace(directory: &Path) -> Option<UvWorkspace> {
+    directory.ancestors().enumerate().find_map(|(depth, ancestor)| {
+        let pyproject = read_toml(&ancestor.join(PYPROJECT_TOML)).ok()?;
+        let workspace = get(&pyproject, "tool.uv.workspace")?;
         let patterns = |key| {
-            items(workspace, key)
+            get_array(workspace, key)
                 .iter()
-                .filter_map(|it| Some(it.as_str()?.trim_start_matches("./").trim_end_matches('/')))
+                .filter_map(|pattern| Some(pattern.as_str()?.trim_start_matches("./").trim_end_matches('/')))
         };
-        let path = directory.strip_prefix(above).ok()?.to_str()?;
-        let is_in = |key| patterns(key).any(|pattern| glob_match(pattern, path));
-        (depth == 0 || (is_in("members") && !is_in("exclude"))).then(|| {
+        let path = directory.strip_prefix(ancestor).ok()?.to_str()?;
+        let matches_any = |key| patterns(key).any(|pattern| glob_match(pattern, path));
+        (depth == 0 || (matches_any("members") && !matches_any("exclude"))).then(|| {
             let root = PathBuf::from("../".repeat(depth));
-            let members = patterns("members").flat_map(|pattern| expand(above, pattern)).map(|it| root.join(it));
-            Workspace { members: members.collect(), root }
+            let members =
+                patterns("members").flat_map(|pattern| expand(ancestor, pattern)).map(|member| root.join(member));
+            UvWorkspace { members: members.collect(), root }
         })
     })
 }
 
 /// Returns the directories that match a glob, relative to `root`.
 fn expand(root: &Path, pattern: &str) -> Vec<PathBuf> {
-    pattern.split('/').fold(vec![PathBuf::new()], |parents, part| {
+    pattern.split('/').fold(vec![PathBuf::new()], |parents, component| {
         let children = parents.iter().flat_map(|parent| {
             let names = fs::read_dir(root.join(parent)).into_iter().flatten().flatten().map(|entry| entry.file_name());
-            names.filter(|name| glob_match(part, &*name.to_string_lossy())).map(|name| parent.join(name))
+            names.filter(|name| glob_match(component, &*name.to_string_lossy())).map(|name| parent.join(name))
         });
         children.filter(|child| root.join(child).is_dir()).collect()
     })

@@ -8,20 +8,20 @@ use tokio::process::Command;
 /// The glibc versions for which uv has a platform name.
 const MANYLINUX_MINORS: [u32; 12] = [40, 39, 38, 37, 36, 35, 34, 33, 32, 31, 28, 17];
 
-/// What packages are resolved for.
+/// The Python version and platform that packages are resolved for.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Target {
+pub(super) struct PythonTarget {
     pub(super) version: String,
     pub(super) platform: String,
-    /// Without it, uv assumes an old macOS and skips the wheels for newer ones.
+    /// The macOS deployment target. Without one, uv assumes an old macOS and skips the wheels for newer versions.
     pub(super) macos_version: Option<String>,
 }
 
-impl Target {
-    pub(super) async fn of(python: &Python) -> Self {
-        let platform = platform(&python.machine, python.glibc_minor);
+impl PythonTarget {
+    pub(super) async fn from_python(python: &Python) -> Self {
+        let platform = platform_name(&python.machine, python.glibc_minor);
         let macos_version = if platform.ends_with("darwin") { local_macos_version().await } else { None };
-        Self { version: super::version(python), platform, macos_version }
+        Self { version: super::format_version(python), platform, macos_version }
     }
 
     /// Returns the version without its patch number.
@@ -29,7 +29,7 @@ impl Target {
         self.version.rsplit_once('.').map_or(&self.version, |(minor, _)| minor)
     }
 
-    /// Returns false if the tag of a locally built wheel names another interpreter, system or architecture.
+    /// Returns `false` if the tag of a locally built wheel names another interpreter, system or architecture.
     pub(super) fn may_load(&self, tag: &str) -> bool {
         let abis = ["none".to_owned(), "abi3".to_owned(), format!("cp{}", self.minor_version().replace('.', ""))];
         let system = match self.platform.ends_with("darwin") {
@@ -40,26 +40,26 @@ impl Target {
     }
 }
 
-impl fmt::Display for Target {
+impl fmt::Display for PythonTarget {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "Python {} on {}", self.version, self.platform)
     }
 }
 
-fn platform(machine: &str, glibc_minor: Option<u32>) -> String {
-    // The name comes from the host, and becomes part of a path.
+fn platform_name(machine: &str, glibc_minor: Option<u32>) -> String {
+    // Sanitize the name, because it comes from the host and becomes part of a path.
     let machine: String = machine.chars().filter(|c| c.is_ascii_alphanumeric() || *c == '_').collect();
     match glibc_minor {
         Some(minor) => format!(
             "{machine}-manylinux_2_{}",
-            MANYLINUX_MINORS.into_iter().find(|known| *known <= minor).unwrap_or(minor)
+            MANYLINUX_MINORS.into_iter().find(|supported| *supported <= minor).unwrap_or(minor)
         ),
         None if machine.ends_with("_darwin") => machine.replace("arm64", "aarch64").replace("_darwin", "-apple-darwin"),
         None => format!("{machine}-unknown-linux-musl"),
     }
 }
 
-/// A Mac is never a remote host, so the version is this machine's.
+/// Returns this machine's macOS version. Remote hosts never run macOS, so a macOS target is always local.
 async fn local_macos_version() -> Option<String> {
     let output = Command::new("sw_vers").arg("-productVersion").output().await.ok()?;
     let text = String::from_utf8(output.stdout).ok()?;
@@ -72,11 +72,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_platform_is_the_newest_that_the_host_supports() {
-        assert_eq!(platform("x86_64", Some(36)), "x86_64-manylinux_2_36");
-        assert_eq!(platform("aarch64", Some(30)), "aarch64-manylinux_2_28");
-        assert_eq!(platform("x86_64", Some(99)), "x86_64-manylinux_2_40");
-        assert_eq!(platform("arm64_darwin", None), "aarch64-apple-darwin");
-        assert_eq!(platform("../x86_64", None), "x86_64-unknown-linux-musl");
+    fn platform_name_is_newest_supported_by_host() {
+        assert_eq!(platform_name("x86_64", Some(36)), "x86_64-manylinux_2_36");
+        assert_eq!(platform_name("aarch64", Some(30)), "aarch64-manylinux_2_28");
+        assert_eq!(platform_name("x86_64", Some(99)), "x86_64-manylinux_2_40");
+        assert_eq!(platform_name("arm64_darwin", None), "aarch64-apple-darwin");
+        assert_eq!(platform_name("../x86_64", None), "x86_64-unknown-linux-musl");
     }
 }

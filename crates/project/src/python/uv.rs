@@ -9,30 +9,31 @@ use titan_config::Error;
 use titan_config::text::printable;
 use tokio::process::Command;
 
-use super::target::Target;
+use super::target::PythonTarget;
 
 /// Maximum number of lines of uv's error message that are reported.
 const MAX_ERROR_LINES: usize = 6;
-/// How uv says that it cannot get a build backend.
-const BACKEND_UNAVAILABLE: [&str; 2] = ["Failed to resolve requirements from", "Failed to install requirements from"];
+/// The messages that uv prints when it cannot obtain a build backend.
+const BACKEND_UNAVAILABLE_ERRORS: [&str; 2] =
+    ["Failed to resolve requirements from", "Failed to install requirements from"];
 
-/// A uv command.
+/// A builder for a uv invocation.
 #[derive(Clone)]
-pub(super) struct Uv<'a> {
+pub(super) struct UvCommand<'a> {
     /// The working directory, where uv finds the project's settings.
     directory: &'a Path,
-    arguments: Vec<OsString>,
+    args: Vec<OsString>,
     python: Option<OsString>,
-    target: Option<&'a Target>,
+    target: Option<&'a PythonTarget>,
 }
 
-impl<'a> Uv<'a> {
-    pub(super) fn new(directory: &'a Path, arguments: &[&str]) -> Self {
-        Self { directory, arguments: arguments.iter().map(OsString::from).collect(), python: None, target: None }
+impl<'a> UvCommand<'a> {
+    pub(super) fn new(directory: &'a Path, args: &[&str]) -> Self {
+        Self { directory, args: args.iter().map(OsString::from).collect(), python: None, target: None }
     }
 
-    pub(super) fn arg(mut self, argument: impl AsRef<OsStr>) -> Self {
-        self.arguments.push(argument.as_ref().to_owned());
+    pub(super) fn arg(mut self, arg: impl AsRef<OsStr>) -> Self {
+        self.args.push(arg.as_ref().to_owned());
         self
     }
 
@@ -41,14 +42,18 @@ impl<'a> Uv<'a> {
         Self { python: Some(request.into()), ..self }
     }
 
-    pub(super) fn target(self, target: &'a Target) -> Self {
+    pub(super) fn target(self, target: &'a PythonTarget) -> Self {
         Self { target: Some(target), ..self }
     }
 
-    /// Runs a command that may build packages. If uv cannot download a build backend, one that is installed locally is used.
+    /// Runs a command that may build packages. If uv cannot download a build backend, retries with the backends
+    /// installed in each `python3` on the `PATH`.
     pub(super) async fn run_with_backends(self) -> Result<String, Error> {
         let result = self.run().await;
-        if result.as_ref().is_err_and(|error| BACKEND_UNAVAILABLE.iter().any(|text| error.problem.contains(text))) {
+        if result
+            .as_ref()
+            .is_err_and(|error| BACKEND_UNAVAILABLE_ERRORS.iter().any(|text| error.problem.contains(text)))
+        {
             let path = env::var_os("PATH").unwrap_or_default();
             let pythons: Vec<_> = env::split_paths(&path).map(|directory| directory.join("python3")).collect();
             for python in pythons.into_iter().filter(|python| python.is_file()) {
@@ -60,14 +65,14 @@ impl<'a> Uv<'a> {
         result
     }
 
-    /// Returns the command's stdout.
+    /// Runs the command and returns its stdout.
     pub(super) async fn run(&self) -> Result<String, Error> {
         let mut uv = Command::new("uv");
-        uv.args(&self.arguments).args(["--color", "never", "--no-progress"]).current_dir(self.directory);
+        uv.args(&self.args).args(["--color", "never", "--no-progress"]).current_dir(self.directory);
         if let Some(python) = &self.python {
             uv.arg("--python").arg(python);
         }
-        if let Some(Target { version, platform, macos_version }) = self.target {
+        if let Some(PythonTarget { version, platform, macos_version }) = self.target {
             uv.args(["--python-version", version, "--python-platform", platform]);
             uv.envs(macos_version.iter().map(|version| ("MACOSX_DEPLOYMENT_TARGET", version)));
         }
@@ -86,16 +91,16 @@ impl<'a> Uv<'a> {
     }
 }
 
-/// Returns uv's error message in one line, without its progress messages. Of a build's output, only the last line is kept.
+/// Condenses uv's stderr into a single line. Drops progress messages, and all but the last line of a build's output.
 fn error_message(stderr: &str) -> String {
     let lines: Vec<&str> = stderr.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
-    let first = lines.iter().position(|line| line.starts_with("error:") || line.starts_with('×')).unwrap_or(0);
-    let mut parts = lines[first..].splitn(2, |line| ["[stdout]", "[stderr]"].contains(line));
+    let start = lines.iter().position(|line| line.starts_with("error:") || line.starts_with('×')).unwrap_or(0);
+    let mut parts = lines[start..].splitn(2, |line| ["[stdout]", "[stderr]"].contains(line));
     let message = parts.next().unwrap_or_default();
     let build_output = parts.next().unwrap_or_default();
     let cause = build_output.iter().take_while(|line| !line.starts_with("hint:")).last();
-    let text = |line: &&str| {
+    let strip_decoration = |line: &&str| {
         line.trim_start_matches("error:").trim_start_matches(['×', '╰', '├', '│', '─', '▶', ' ']).to_owned()
     };
-    printable(&message.iter().take(MAX_ERROR_LINES).chain(cause).map(text).collect::<Vec<_>>().join(" "))
+    printable(&message.iter().take(MAX_ERROR_LINES).chain(cause).map(strip_decoration).collect::<Vec<_>>().join(" "))
 }

@@ -8,75 +8,86 @@ use std::path::Path;
 use rayon::prelude::*;
 use sha2::{Digest, Sha256};
 use titan_collections::SortedMap;
-use titan_proto::files::{BlobId, Entry};
+use titan_proto::files::{BlobId, FileEntry};
 use titan_proto::id::JobId;
 use titan_spec::batch;
 use titan_spec::batch::{Batch, Job};
-use titan_store::dir::SNAPSHOT;
-use titan_store::{disk, make_file, make_folders};
+use titan_store::dir::SNAPSHOT_DIR;
+use titan_store::{create_private_dir_all, create_private_file, disk};
 
-use super::hashes::HashCache;
-use super::{DATA, File, Kind, MANIFEST, MAX_STORED_BYTES, Set, Snapshot, Source, own_directories, write_checked};
+use super::hash_cache::HashCache;
+use super::{
+    ContentLocation, DATA_FILE, InputSnapshot, MANIFEST_FILE, MAX_STORED_BYTES, SharedInputSet, SnapshotEntry,
+    SnapshotEntryKind, titan_directories, write_checked,
+};
 use crate::files::InputError;
 use crate::files::contents::hash_unchanged;
-use crate::files::implied::ImpliedDirectories;
-use crate::files::listing::{Local, LocalKind, Stamp};
+use crate::files::implied_dirs::ImpliedDirectories;
+use crate::files::listing::{FileStamp, InputFile, InputFileKind};
 use crate::files::project::{self, SharedFiles};
-use crate::python::Dependencies;
+use crate::python::PythonDependencies;
 
-/// Maximum size of the data that is stored of a project that does not fit as a whole. More would only slow down every start.
-const MAX_PARTIAL_DATA_BYTES: u64 = 2 << 20;
+/// Maximum total size of the non-source files that are copied if the whole project does not fit. Copying more would
+/// only slow down every start.
+const MAX_NON_SOURCE_BYTES: u64 = 2 << 20;
 /// Extensions of the files that users are likely to edit while a batch runs.
 const SOURCE_EXTENSIONS: [&str; 26] = [
     "py", "ipynb", "sh", "bash", "r", "jl", "m", "pl", "rb", "lua", "js", "ts", "c", "h", "cpp", "cu", "f90", "rs",
     "go", "sql", "toml", "yaml", "yml", "json", "cfg", "ini",
 ];
 
-/// Lists the shared inputs of one job. `directory` is the batch directory, if there is one yet.
-pub fn list_job(batch: &Batch, job: &Job, directory: Option<&Path>) -> Result<SharedFiles, InputError> {
+/// Lists the shared inputs of one job. `batch_dir` is `None` if the batch directory has not been created yet.
+pub fn list_shared_inputs(batch: &Batch, job: &Job, batch_dir: Option<&Path>) -> Result<SharedFiles, InputError> {
     let excludes = job.sync.as_ref().map(|sync| &sync.exclude[..]);
-    project::list(&batch.root, excludes, &job.base, &own_directories(directory))
+    project::list(&batch.root, excludes, &job.shared_inputs, &titan_directories(batch_dir))
 }
 
-/// Takes a snapshot, in place of an earlier one. `listed` gets each set of files before it is read, with its first job.
+/// Takes a snapshot, replacing any earlier one.
+///
+/// `on_listed` is called for each set of shared inputs, with the first job that uses it, before the files are read.
 pub fn take(
     batch: &Batch,
-    directory: &Path,
-    listed: &mut dyn FnMut(&Job, &SharedFiles),
-) -> Result<Snapshot, InputError> {
+    batch_dir: &Path,
+    on_listed: &mut dyn FnMut(&Job, &SharedFiles),
+) -> Result<InputSnapshot, InputError> {
     let has_venv = batch.jobs.iter().any(|job| job.has_venv);
-    let venv =
-        if has_venv { Some(Dependencies::read(&batch.root).map_err(InputError::Dependencies)?.key) } else { None };
-    let mut sets: Vec<(Vec<JobId>, Vec<Local>)> = Vec::new();
+    let venv_key = if has_venv {
+        Some(PythonDependencies::read(&batch.root).map_err(InputError::Dependencies)?.key)
+    } else {
+        None
+    };
+    let mut sets: Vec<(Vec<JobId>, Vec<InputFile>)> = Vec::new();
     for (job, id) in batch.jobs.iter().zip((0..).map(JobId)).filter(|(job, _)| job.has_shared_inputs()) {
-        let is_alike = |other: &Job| (&other.sync, &other.base) == (&job.sync, &job.base);
-        match sets.iter_mut().find(|(jobs, _)| is_alike(&batch.jobs[jobs[0].0 as usize])) {
+        let has_same_inputs = |other: &Job| (&other.sync, &other.shared_inputs) == (&job.sync, &job.shared_inputs);
+        match sets.iter_mut().find(|(jobs, _)| has_same_inputs(&batch.jobs[jobs[0].0 as usize])) {
             Some((jobs, _)) => jobs.push(id),
             None => {
-                let shared = list_job(batch, job, Some(directory))?;
-                listed(job, &shared);
+                let shared = list_shared_inputs(batch, job, Some(batch_dir))?;
+                on_listed(job, &shared);
                 sets.push((vec![id], shared.files));
             }
         }
     }
-    let new = directory.join(SNAPSHOT).with_added_extension("new");
-    let current = directory.join(SNAPSHOT);
-    let cannot_store = |source| InputError::Snapshot { path: new.clone(), source };
-    let take = || {
-        make_folders(&new).map_err(cannot_store)?;
-        let stored = store(sets.iter().flat_map(|(_, files)| files), &new.join(DATA), &cannot_store)?;
-        let snapshot = Snapshot { sets: describe(sets, &stored, &batch.root)?, venv, ..Snapshot::default() };
-        write_checked(&new.join(MANIFEST), &snapshot).map_err(cannot_store)?;
-        let _ = fs::remove_dir_all(&current);
-        fs::rename(&new, &current).map(|()| snapshot).map_err(cannot_store)
+    let staging_dir = batch_dir.join(SNAPSHOT_DIR).with_added_extension("new");
+    let snapshot_dir = batch_dir.join(SNAPSHOT_DIR);
+    let cannot_store = |source| InputError::Snapshot { path: staging_dir.clone(), source };
+    let write_snapshot = || {
+        create_private_dir_all(&staging_dir).map_err(cannot_store)?;
+        let stored =
+            store_files(sets.iter().flat_map(|(_, files)| files), &staging_dir.join(DATA_FILE), &cannot_store)?;
+        let snapshot =
+            InputSnapshot { sets: describe_sets(sets, &stored, &batch.root)?, venv_key, ..InputSnapshot::default() };
+        write_checked(&staging_dir.join(MANIFEST_FILE), &snapshot).map_err(cannot_store)?;
+        let _ = fs::remove_dir_all(&snapshot_dir);
+        fs::rename(&staging_dir, &snapshot_dir).map(|()| snapshot).map_err(cannot_store)
     };
-    let snapshot = take().inspect_err(|_| drop(fs::remove_dir_all(&new)))?;
-    if matches!(batch.kind, batch::Kind::File(_)) && batch.jobs.iter().any(|job| job.sync.is_some()) {
-        // This copy outlasts the batch. Without it, `--reuse` only runs more tasks.
-        let _ = fs::copy(current.join(MANIFEST), directory.join(MANIFEST));
+    let snapshot = write_snapshot().inspect_err(|_| drop(fs::remove_dir_all(&staging_dir)))?;
+    if matches!(batch.kind, batch::BatchKind::File(_)) && batch.jobs.iter().any(|job| job.sync.is_some()) {
+        // This copy outlives the snapshot, for `--reuse`. If it is missing, later batches merely reuse fewer tasks.
+        let _ = fs::copy(snapshot_dir.join(MANIFEST_FILE), batch_dir.join(MANIFEST_FILE));
     }
-    // Nothing waits for this: after a power failure, the checksums reveal what is missing.
-    let paths = [current.join(DATA), current.join(MANIFEST), current];
+    // Sync in the background. After a power failure, the checksums reveal any missing data.
+    let paths = [snapshot_dir.join(DATA_FILE), snapshot_dir.join(MANIFEST_FILE), snapshot_dir];
     let _ = std::thread::Builder::new()
         .name("snapshot".to_owned())
         .spawn(move || paths.iter().try_for_each(|path| disk::sync(path)));
@@ -84,89 +95,104 @@ pub fn take(
 }
 
 /// The offset, length and hash of each stored file.
-type Stored = SortedMap<Stamp, (u64, u64, BlobId)>;
+type StoredFiles = SortedMap<FileStamp, (u64, u64, BlobId)>;
 
-/// Copies files into the data file. One that is still growing, such as a log, is stored as it was read.
-fn store<'f>(
-    files: impl Iterator<Item = &'f Local>,
+/// Copies files into the data file at `path`. A file that is still growing, such as a log, is stored as it was read.
+fn store_files<'f>(
+    files: impl Iterator<Item = &'f InputFile>,
     path: &Path,
     cannot_store: &dyn Fn(io::Error) -> InputError,
-) -> Result<Stored, InputError> {
-    let is_source = |local: &Local| {
-        let extension = local.path.extension().unwrap_or_default();
-        local.mode & 0o100 != 0 || SOURCE_EXTENSIONS.iter().any(|known| extension.eq_ignore_ascii_case(known))
+) -> Result<StoredFiles, InputError> {
+    let is_source = |file: &InputFile| {
+        let extension = file.local_path.extension().unwrap_or_default();
+        file.mode & 0o100 != 0
+            || SOURCE_EXTENSIONS.iter().any(|source_extension| extension.eq_ignore_ascii_case(source_extension))
     };
-    let stamped =
-        |local: &'f Local| if let LocalKind::File { stamp } = local.kind { Some((local, stamp)) } else { None };
-    let mut files: Vec<(&Local, Stamp)> = files.filter_map(stamped).collect();
-    // Empty files come first of all: they cost nothing, and may be the logs of this very batch.
-    titan_collections::sort_by_key(&mut files, |(local, stamp)| (stamp.bytes > 0, !is_source(local), stamp.bytes));
-    let mut data = BufWriter::new(make_file(path).map_err(cannot_store)?);
+    let with_stamp =
+        |file: &'f InputFile| if let InputFileKind::File { stamp } = file.kind { Some((file, stamp)) } else { None };
+    let mut files: Vec<(&InputFile, FileStamp)> = files.filter_map(with_stamp).collect();
+    // Store empty files first: they cost nothing, and may be log files that this batch is about to write.
+    titan_collections::sort_by_key(&mut files, |(file, stamp)| (stamp.bytes > 0, !is_source(file), stamp.bytes));
+    let mut writer = BufWriter::new(create_private_file(path).map_err(cannot_store)?);
     let mut offset = 0;
-    let mut stored = Stored::new();
-    let fits_whole = files.iter().map(|(_, stamp)| stamp.bytes).sum::<u64>() <= MAX_STORED_BYTES;
-    let mut data_bytes = 0;
-    for (local, stamp) in files {
-        data_bytes += if fits_whole || is_source(local) { 0 } else { stamp.bytes };
-        if offset + stamp.bytes > MAX_STORED_BYTES || data_bytes > MAX_PARTIAL_DATA_BYTES || stored.contains_key(&stamp)
+    let mut stored = StoredFiles::new();
+    let all_files_fit = files.iter().map(|(_, stamp)| stamp.bytes).sum::<u64>() <= MAX_STORED_BYTES;
+    let mut non_source_bytes = 0;
+    for (file, stamp) in files {
+        non_source_bytes += if all_files_fit || is_source(file) { 0 } else { stamp.bytes };
+        if offset + stamp.bytes > MAX_STORED_BYTES
+            || non_source_bytes > MAX_NON_SOURCE_BYTES
+            || stored.contains_key(&stamp)
         {
             continue;
         }
-        let content = fs::read(&local.path).map_err(|error| InputError::unreadable(&local.path, error))?;
-        data.write_all(&content).map_err(cannot_store)?;
+        let content = fs::read(&file.local_path).map_err(|error| InputError::unreadable(&file.local_path, error))?;
+        writer.write_all(&content).map_err(cannot_store)?;
         stored.insert(stamp, (offset, content.len() as u64, BlobId(Sha256::digest(&content).into())));
         offset += content.len() as u64;
     }
-    data.flush().map(|()| stored).map_err(cannot_store)
+    writer.flush().map(|()| stored).map_err(cannot_store)
 }
 
-fn describe(sets: Vec<(Vec<JobId>, Vec<Local>)>, stored: &Stored, root: &Path) -> Result<Vec<Set>, InputError> {
+fn describe_sets(
+    sets: Vec<(Vec<JobId>, Vec<InputFile>)>,
+    stored: &StoredFiles,
+    root: &Path,
+) -> Result<Vec<SharedInputSet>, InputError> {
     let cache = HashCache::open(root);
-    let describe = |Local { place, path, mode, mtime_ns, kind }: Local| {
+    let describe_file = |InputFile { task_path, local_path, mode, mtime_ns, kind }: InputFile| {
         let kind = match kind {
-            LocalKind::Folder => Kind::Directory,
-            LocalKind::Link { target } => Kind::Link { target },
-            LocalKind::File { stamp } => match stored.get(&stamp) {
-                Some(&(offset, bytes, blob)) => Kind::File { bytes, blob, stamp, source: Source::Stored(offset) },
+            InputFileKind::Directory => SnapshotEntryKind::Directory,
+            InputFileKind::Symlink { target } => SnapshotEntryKind::Symlink { target },
+            InputFileKind::File { stamp } => match stored.get(&stamp) {
+                Some(&(offset, bytes, blob)) => {
+                    SnapshotEntryKind::File { bytes, blob, stamp, source: ContentLocation::Stored(offset) }
+                }
                 None => {
-                    let blob = cache.get_or(&path, stamp, || hash_unchanged(&path, stamp))?;
-                    Kind::File {
+                    let blob = cache.get_or_compute(&local_path, stamp, || hash_unchanged(&local_path, stamp))?;
+                    SnapshotEntryKind::File {
                         bytes: stamp.bytes,
                         blob,
                         stamp,
-                        source: Source::Original(path.into_os_string().into_vec()),
+                        source: ContentLocation::Original(local_path.into_os_string().into_vec()),
                     }
                 }
             },
         };
-        Ok(File { place, mode, mtime_ns, kind })
+        Ok(SnapshotEntry { task_path, mode, mtime_ns, kind })
     };
-    let needs_hash = |local: &Local| matches!(local.kind, LocalKind::File { stamp } if !stored.contains_key(&stamp) && !cache.contains(stamp));
-    let describe_set = |(jobs, files): (Vec<JobId>, Vec<Local>)| {
+    let needs_hash = |file: &InputFile| matches!(file.kind, InputFileKind::File { stamp } if !stored.contains_key(&stamp) && !cache.contains(stamp));
+    let describe_set = |(jobs, files): (Vec<JobId>, Vec<InputFile>)| {
         let implied = implied_directories(&files, root);
-        // A pool of its own, whose threads do not outlive the hashing.
+        // Use a dedicated pool, so that its threads exit once hashing is done.
         let pool = files.iter().any(needs_hash).then(|| rayon::ThreadPoolBuilder::new().build().ok()).flatten();
-        let files: Result<Vec<File>, InputError> = match pool {
-            Some(pool) => pool.install(|| files.into_par_iter().map(describe).collect()),
-            None => files.into_iter().map(describe).collect(),
+        let files: Result<Vec<SnapshotEntry>, InputError> = match pool {
+            Some(pool) => pool.install(|| files.into_par_iter().map(describe_file).collect()),
+            None => files.into_iter().map(describe_file).collect(),
         };
         let mut files = files?;
         files.extend(implied);
-        files.sort_by(|one, other| one.place.cmp(&other.place));
-        Ok(Set { jobs, files, aliases: Vec::new() })
+        files.sort_by(|a, b| a.task_path.cmp(&b.task_path));
+        Ok(SharedInputSet { jobs, files, aliases: Vec::new() })
     };
-    let sets = sets.into_iter().map(describe_set).collect::<Result<Vec<Set>, InputError>>()?;
+    let sets = sets.into_iter().map(describe_set).collect::<Result<Vec<SharedInputSet>, InputError>>()?;
     cache.save();
     Ok(sets)
 }
 
-/// Describes the directories above `files` that are not among them. `files` are sorted by place.
-fn implied_directories(files: &[Local], root: &Path) -> Vec<File> {
+/// Describes the parent directories of `files` that are not themselves in `files`, which must be sorted by task path.
+fn implied_directories(files: &[InputFile], root: &Path) -> Vec<SnapshotEntry> {
     let mut implied = ImpliedDirectories::default();
-    for local in files {
-        implied.add_above(&local.place, &local.path);
+    for file in files {
+        implied.add_parents(&file.task_path, &file.local_path);
     }
-    let entries = implied.describe(root, |place| files.binary_search_by(|it| it.place[..].cmp(place)).is_ok());
-    let describe = |Entry { place, mode, mtime_ns, .. }| File { place, mode, mtime_ns, kind: Kind::ImpliedDirectory };
-    entries.into_iter().map(describe).collect()
+    let entries =
+        implied.describe(root, |task_path| files.binary_search_by(|file| file.task_path[..].cmp(task_path)).is_ok());
+    let to_entry = |FileEntry { path, mode, mtime_ns, .. }| SnapshotEntry {
+        task_path: path,
+        mode,
+        mtime_ns,
+        kind: SnapshotEntryKind::ImpliedDirectory,
+    };
+    entries.into_iter().map(to_entry).collect()
 }

@@ -1,15 +1,16 @@
-//! The content of a replica's files.
+//! The on-disk format of a replica's log.
 //!
-//! Each frame of `raft.log` holds one [`Change`]. Large headers and bodies go to `raft.data`, which has no structure of
-//! its own and is synced before the frames that refer to it. Recovery therefore reads only the bodies that it needs.
+//! Each frame of `raft.log` holds one [`LogChange`]. Large headers and bodies are stored in `raft.data`, so that
+//! recovery reads only the bodies that it needs. That file contains raw bytes, and is synced before the frames that
+//! refer to it.
 
 use std::io;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use titan_wal::{Format, Storage};
+use titan_wal::{WalFormat, WalStorage};
 
-use crate::{Config, ReplicaId};
+use crate::{RaftConfig, ReplicaId};
 
 pub(crate) const LOG_FILE: &str = "raft.log";
 pub(crate) const DATA_FILE: &str = "raft.data";
@@ -17,43 +18,44 @@ pub(crate) const DATA_FILE: &str = "raft.data";
 /// Maximum length of a header or body that is stored in the log itself.
 pub(super) const MAX_INLINE_BYTES: usize = 16 << 10;
 
-pub(crate) const FORMAT: Format =
-    Format { magic: *b"TITANRFT", version: 1, max_payload_bytes: 2 * MAX_INLINE_BYTES + 64 };
+pub(crate) const FORMAT: WalFormat =
+    WalFormat { magic: *b"TITANRFT", version: 1, max_payload_bytes: 2 * MAX_INLINE_BYTES + 64 };
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Change {
-    /// The first frame.
-    Owner(Owner),
-    /// Precedes the entries of its term, so that any prefix of the log is consistent.
+pub(crate) enum LogChange {
+    /// Identifies the replica that the log belongs to. This is always the first frame.
+    Owner(LogOwner),
+    /// Records the current term and vote. It precedes the entries of that term, so that any prefix of the log is
+    /// consistent.
     Vote { term: u64, vote: u64 },
-    /// Follows the entries that it covers, for the same reason.
+    /// Records the commit index. It follows the entries that it commits, so that any prefix of the log is consistent.
     Commit { index: u64 },
-    /// Also truncates the log: it replaces any entries from its index on.
-    Entry { index: u64, term: u64, header: Part, body: Part },
+    /// Appends an entry, replacing any existing entries at or after `index`.
+    Entry { index: u64, term: u64, header: RecordPart, body: RecordPart },
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Owner {
+pub(crate) struct LogOwner {
     pub(super) id: ReplicaId,
     pub(super) replicas: Vec<ReplicaId>,
 }
 
-impl Owner {
-    pub(crate) fn of(config: &Config) -> Self {
+impl LogOwner {
+    pub(crate) fn from_config(config: &RaftConfig) -> Self {
         let mut replicas = config.replicas.clone();
         replicas.sort_unstable();
         Self { id: config.id, replicas }
     }
 }
 
-/// A header or a body.
+/// The header or body of a record, stored either inline in the log or in the data file.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) enum Part {
+pub(crate) enum RecordPart {
     Inline(Bytes),
     External { offset: u64, length: u32, crc: u32 },
 }
 
-impl Change {
+impl LogChange {
     pub(crate) fn encode(&self) -> Vec<u8> {
         postcard::to_allocvec(self).expect("a vector accepts any change")
     }
@@ -63,7 +65,7 @@ impl Change {
     }
 }
 
-impl Part {
+impl RecordPart {
     pub(super) fn len(&self) -> usize {
         match self {
             Self::Inline(bytes) => bytes.len(),
@@ -71,7 +73,7 @@ impl Part {
         }
     }
 
-    /// Returns how much of the part is in the data file.
+    /// Returns the number of bytes that the part occupies in the data file.
     pub(super) fn external_bytes(&self) -> u32 {
         match self {
             Self::Inline(_) => 0,
@@ -79,7 +81,7 @@ impl Part {
         }
     }
 
-    /// Returns the length that the data file needs to hold the part.
+    /// Returns the offset at which the part ends in the data file, or 0 for an inline part.
     pub(super) fn external_end(&self) -> u64 {
         match self {
             Self::Inline(_) => 0,
@@ -87,24 +89,24 @@ impl Part {
         }
     }
 
-    pub(super) fn load(&self, data: &dyn Storage) -> io::Result<Bytes> {
+    pub(super) fn load(&self, data_file: &dyn WalStorage) -> io::Result<Bytes> {
         match *self {
             Self::Inline(ref bytes) => Ok(bytes.clone()),
             Self::External { offset, length, crc } => {
                 let mut bytes = vec![0; length as usize];
-                data.read_at(offset, &mut bytes)?;
-                if crc32fast::hash(&bytes) == crc { Ok(bytes.into()) } else { Err(corrupt(offset)) }
-                    .map_err(|error| in_file(DATA_FILE, &error))
+                data_file.read_at(offset, &mut bytes)?;
+                if crc32fast::hash(&bytes) == crc { Ok(bytes.into()) } else { Err(corruption_error(offset)) }
+                    .map_err(|error| with_file_name(DATA_FILE, &error))
             }
         }
     }
 }
 
-pub(super) fn corrupt(offset: u64) -> io::Error {
+pub(super) fn corruption_error(offset: u64) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("the file is corrupt at byte {offset}"))
 }
 
 /// Adds the name of a file to an error.
-pub(super) fn in_file(name: &str, error: &io::Error) -> io::Error {
+pub(super) fn with_file_name(name: &str, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{name}: {error}"))
 }

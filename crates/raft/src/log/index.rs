@@ -1,15 +1,15 @@
-//! What is kept in memory about the synced part of the log, and how it is rebuilt from the file.
+//! The in-memory index of the synced part of the log, which is rebuilt from the log file at startup.
 
 use std::io;
 
-use titan_wal::{Frame, Storage};
+use titan_wal::{WalFrame, WalStorage};
 
-use super::format::{Change, FORMAT, Owner, Part, corrupt};
-use super::{MAX_COUNTER, MAX_RECORD_BYTES};
+use super::format::{FORMAT, LogChange, LogOwner, RecordPart, corruption_error};
+use super::{MAX_RECORD_BYTES, MAX_TERM_OR_INDEX};
 
-/// Where an entry is stored, and how much reading it costs.
+/// The term, file offset and stored size of a log entry.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Location {
+pub(super) struct EntryLocation {
     pub(super) term: u64,
     pub(super) offset: u64,
     pub(super) frame_bytes: u32,
@@ -17,8 +17,8 @@ pub(super) struct Location {
     pub(super) external_body_bytes: u32,
 }
 
-impl Location {
-    pub(super) fn new(term: u64, offset: u64, end: u64, header: &Part, body: &Part) -> Self {
+impl EntryLocation {
+    pub(super) fn new(term: u64, offset: u64, end: u64, header: &RecordPart, body: &RecordPart) -> Self {
         Self {
             term,
             offset,
@@ -34,76 +34,84 @@ impl Location {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Index {
+pub(super) struct LogIndex {
     /// The entry with Raft index `i` is at position `i - 1`.
-    pub(super) entries: Vec<Location>,
-    /// Number of entries that are known to be committed. The file may lag behind.
+    pub(super) entries: Vec<EntryLocation>,
+    /// The number of entries that are known to be committed. The commit index in the file may be lower.
     pub(super) committed: u64,
     pub(super) term: u64,
     pub(super) vote: u64,
-    /// The lengths to which the files are cut back after an error. Both are zero until the owner is written.
+    /// The synced lengths of the two files, to which they are truncated after an error. Both are zero until the owner
+    /// frame is written.
     pub(super) log_bytes: u64,
     pub(super) data_bytes: u64,
 }
 
-impl Index {
-    pub(super) fn scan(file: &dyn Storage, owner: &Owner) -> io::Result<Self> {
+impl LogIndex {
+    pub(super) fn scan(file: &dyn WalStorage, owner: &LogOwner) -> io::Result<Self> {
         let mut index = Self::default();
         let read_at = |offset, buffer: &mut [u8]| file.read_at(offset, buffer);
         titan_wal::scan(&FORMAT, file.size()?, read_at, |frame| index.replay(frame, owner))?;
         Ok(index)
     }
 
-    /// Applies a frame, unless it breaks an invariant on which raft-rs relies.
-    fn replay(&mut self, frame: Frame<'_>, owner: &Owner) -> io::Result<()> {
-        let is_first = self.log_bytes == 0;
-        match Change::decode(frame.payload) {
-            Some(Change::Owner(found)) if is_first => {
-                if found != *owner {
+    /// Applies a frame to the index. Fails if the frame violates an invariant that raft-rs relies on.
+    fn replay(&mut self, frame: WalFrame<'_>, owner: &LogOwner) -> io::Result<()> {
+        let is_first_frame = self.log_bytes == 0;
+        match LogChange::decode(frame.payload) {
+            Some(LogChange::Owner(stored_owner)) if is_first_frame => {
+                if stored_owner != *owner {
                     let message = format!(
                         "the file belongs to replica {} of {:?}, not to replica {} of {:?}",
-                        found.id, found.replicas, owner.id, owner.replicas
+                        stored_owner.id, stored_owner.replicas, owner.id, owner.replicas
                     );
                     return Err(io::Error::new(io::ErrorKind::InvalidData, message));
                 }
             }
-            _ if is_first => return Err(corrupt(frame.offset)),
-            Some(Change::Vote { term, vote }) if (self.term..=MAX_COUNTER).contains(&term) => {
+            _ if is_first_frame => return Err(corruption_error(frame.offset)),
+            Some(LogChange::Vote { term, vote }) if (self.term..=MAX_TERM_OR_INDEX).contains(&term) => {
                 self.term = term;
                 self.vote = vote;
             }
-            Some(Change::Commit { index }) if index <= self.entries.len() as u64 => {
+            Some(LogChange::Commit { index }) if index <= self.entries.len() as u64 => {
                 self.committed = self.committed.max(index);
             }
-            Some(Change::Entry { index, term, header, body })
-                if self.accepts(index, term) && header.len() + body.len() <= MAX_RECORD_BYTES =>
+            Some(LogChange::Entry { index, term, header, body })
+                if self.can_append(index, term) && header.len() + body.len() <= MAX_RECORD_BYTES =>
             {
                 self.entries.truncate(index as usize - 1);
-                self.entries.push(Location::new(term, frame.offset, frame.end, &header, &body));
+                self.entries.push(EntryLocation::new(term, frame.offset, frame.end_offset, &header, &body));
                 self.data_bytes = self.data_bytes.max(header.external_end()).max(body.external_end());
             }
-            _ => return Err(corrupt(frame.offset)),
+            _ => return Err(corruption_error(frame.offset)),
         }
-        self.log_bytes = frame.end;
+        self.log_bytes = frame.end_offset;
         Ok(())
     }
 
-    fn accepts(&self, index: u64, term: u64) -> bool {
+    fn can_append(&self, index: u64, term: u64) -> bool {
         index > self.committed
-            && self.term_of(index - 1).is_some_and(|before| (before.max(1)..=self.term).contains(&term))
+            && self.term_at(index - 1).is_some_and(|previous_term| (previous_term.max(1)..=self.term).contains(&term))
     }
 
-    pub(super) fn term_of(&self, index: u64) -> Option<u64> {
+    pub(super) fn term_at(&self, index: u64) -> Option<u64> {
         index.checked_sub(1).map_or(Some(0), |position| self.entries.get(position as usize).map(|entry| entry.term))
     }
 
-    /// Returns the entries from position `from` up to `to` whose total cost fits `max_bytes`, but at least the first.
-    pub(super) fn select(&self, from: u64, to: u64, max_bytes: u64, cost: impl Fn(&Location) -> u32) -> Vec<Location> {
+    /// Returns the longest prefix of the positions `from..to` whose total `cost` is at most `max_bytes`. The first
+    /// entry is included even if it exceeds the limit.
+    pub(super) fn select(
+        &self,
+        from: u64,
+        to: u64,
+        max_bytes: u64,
+        cost: impl Fn(&EntryLocation) -> u32,
+    ) -> Vec<EntryLocation> {
         let entries = self.entries.get(from as usize..to as usize).unwrap_or_default();
-        let mut bytes = 0;
-        let fits = |entry: &&Location| {
-            bytes += u64::from(cost(entry));
-            bytes <= max_bytes
+        let mut total_bytes = 0;
+        let fits = |entry: &&EntryLocation| {
+            total_bytes += u64::from(cost(entry));
+            total_bytes <= max_bytes
         };
         let count = entries.iter().take_while(fits).count();
         entries.iter().take(count.max(1)).copied().collect()

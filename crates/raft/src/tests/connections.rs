@@ -1,4 +1,4 @@
-//! Outages, queue limits and the lifetime of connections and tasks.
+//! Tests of network outages, queue limits, and the lifetime of connections and tasks.
 
 use std::io;
 use std::sync::Arc;
@@ -8,39 +8,41 @@ use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, timeout};
 
-use super::group::{Group, Host, commit, patiently, record};
+use super::group::{
+    DEFAULT_SEED, TestGroup, TestReplicaHost, commit, record_with_body, small_record, with_test_timeout,
+};
 use crate::wire::Lane;
-use crate::{Config, start};
+use crate::{RaftConfig, start};
 
 #[tokio::test(start_paused = true)]
-async fn work_restarts_within_seconds_after_a_long_outage() {
+async fn commits_resume_within_seconds_after_long_outage() {
     for seed in 0..6 {
         println!("seed {seed}");
-        let group = Group::running(3, seed);
+        let group = TestGroup::running(3, seed);
         let (leader, _) = group.next_leader().await;
         group.ids.iter().for_each(|&id| group.isolate(id));
         let started = Instant::now();
-        group.wait_for(leader, |state| state.unreachable == group.ids[1..] && state.leader.is_none()).await;
+        group.wait_for(leader, |status| status.unreachable_peers == group.ids[1..] && status.leader.is_none()).await;
         assert!(started.elapsed() < Duration::from_secs(5));
         assert!(timeout(Duration::from_millis(30_000 + 500 * seed), group.next_leader()).await.is_err());
         group.heal();
-        let healed = Instant::now();
-        commit(&group.next_leader().await.1, &[record(0, 0)]).await.unwrap();
-        assert!(healed.elapsed() < Duration::from_secs(6), "{:?}", healed.elapsed());
+        let healed_at = Instant::now();
+        commit(&group.next_leader().await.1, &[small_record(0)]).await.unwrap();
+        assert!(healed_at.elapsed() < Duration::from_secs(6), "{:?}", healed_at.elapsed());
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_follower_that_is_cut_off_costs_a_few_mebibytes_and_catches_up() {
-    let group = Group::running(3, 0);
+async fn isolated_follower_has_bounded_queue_and_catches_up() {
+    let group = TestGroup::running(3, DEFAULT_SEED);
     let (leader, leadership) = group.next_leader().await;
-    commit(&leadership, &[record(0, 0)]).await.unwrap();
+    commit(&leadership, &[small_record(0)]).await.unwrap();
     let follower = group.ids[1];
     let raft = group.raft(leader);
     group.isolate(follower);
     for number in 1..=60 {
-        commit(&leadership, &[record(number, 512 << 10)]).await.unwrap();
-        let queued_bytes = raft.0.peer(follower).unwrap().link(Lane::Bulk).outbox.lock().bytes();
+        commit(&leadership, &[record_with_body(number, 512 << 10)]).await.unwrap();
+        let queued_bytes = raft.0.peer(follower).unwrap().link(Lane::Bulk).outbox.lock().queued_bytes();
         assert!(queued_bytes < 5 << 20, "{queued_bytes} bytes are queued");
     }
     group.heal();
@@ -48,29 +50,33 @@ async fn a_follower_that_is_cut_off_costs_a_few_mebibytes_and_catches_up() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_connection_ends_when_it_is_silent_invalid_or_replaced() {
-    let config = Config { id: 1, replicas: vec![1, 2], seed: 0 };
-    let (raft, _tasks) = start(config, Host::alone(Arc::default())).unwrap();
+async fn idle_invalid_or_replaced_connection_is_closed() {
+    let config = RaftConfig { id: 1, replicas: vec![1, 2], seed: 0 };
+    let (raft, _tasks) = start(config, TestReplicaHost::standalone(Arc::default())).unwrap();
     let serve = async |from, bytes: &[u8]| {
         let (mut client, server) = tokio::io::duplex(64);
         client.write_all(bytes).await.unwrap();
-        patiently(raft.serve(from, Box::new(server))).await.map_err(|error| error.kind())
+        with_test_timeout(raft.serve(from, Box::new(server))).await.map_err(|error| error.kind())
     };
     let greeting = Lane::Bulk.greeting();
     assert_eq!(serve(2, b"").await, Err(io::ErrorKind::TimedOut));
+    // Replica 3 is not in the group.
     assert_eq!(serve(3, &greeting).await, Err(io::ErrorKind::InvalidData));
     assert_eq!(serve(2, b"GET /").await, Err(io::ErrorKind::InvalidData));
+    // The length prefix exceeds the maximum message size.
     assert_eq!(serve(2, &[&greeting[..], &[0xff; 4]].concat()).await, Err(io::ErrorKind::InvalidData));
+    // The second connection replaces the first, and then times out.
     assert_eq!(tokio::join!(serve(2, &greeting), serve(2, &greeting)), (Ok(()), Err(io::ErrorKind::TimedOut)));
 }
 
 #[test]
-fn the_storage_task_needs_no_runtime_and_finishes_when_the_network_task_is_dropped() {
-    let (raft, mut tasks) = start(Config { id: 1, replicas: vec![1], seed: 0 }, Host::alone(Arc::default())).unwrap();
+fn storage_task_runs_without_runtime_until_network_task_drops() {
+    let (raft, mut tasks) =
+        start(RaftConfig { id: 1, replicas: vec![1], seed: 0 }, TestReplicaHost::standalone(Arc::default())).unwrap();
     let mut context = Context::from_waker(Waker::noop());
     assert!(tasks.storage.as_mut().poll(&mut context).is_pending());
-    assert_eq!(raft.state().borrow().leader, Some(1));
+    assert_eq!(raft.status().borrow().leader, Some(1));
     drop(tasks.network);
     assert!(tasks.storage.as_mut().poll(&mut context).is_ready());
-    assert_eq!(raft.state().borrow().leader, None);
+    assert_eq!(raft.status().borrow().leader, None);
 }

@@ -1,73 +1,86 @@
-//! A Raft group in memory, with a network and disks that fail on request.
+//! An in-memory Raft group for tests, with fault injection for the network and disks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use titan_random::Random;
-use titan_wal::{MemoryStorage, Storage};
+use titan_random::SeededRng;
+use titan_wal::{MemoryStorage, WalStorage};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::signal::Signal;
-use crate::{BoxFuture, Config, Environment, Leadership, Raft, Record, ReplicaId, State, Stream};
+use crate::watch_cell::WatchCell;
+use crate::{
+    BoxFuture, BoxedStream, Leadership, LogRecord, Raft, RaftConfig, RaftStatus, ReplicaEnvironment, ReplicaId,
+};
 
-/// Delay of each chunk of a stream.
+/// The seed for tests that do not depend on election timing.
+pub(crate) const DEFAULT_SEED: u64 = 0;
+/// The simulated network latency for each chunk of a stream.
 const LATENCY: Duration = Duration::from_millis(1);
 const CHUNK_BYTES: usize = 64 << 10;
 /// Simulated time after which a wait fails the test.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
-pub(crate) struct Disk {
-    files: Signal<BTreeMap<String, Arc<MemoryStorage>>>,
-    is_full: Signal<bool>,
+pub(crate) struct TestDisk {
+    files: WatchCell<BTreeMap<String, Arc<MemoryStorage>>>,
+    is_full: WatchCell<bool>,
 }
 
-impl Disk {
+impl TestDisk {
     pub(crate) fn file(&self, name: &str) -> Arc<MemoryStorage> {
         self.files.lock().entry(name.to_owned()).or_default().clone()
     }
 
-    /// Lets each file accept that many more writes, and refuses new files. `None` frees the disk.
-    pub(crate) fn fill_after(&self, writes: Option<u32>) {
+    /// Simulates a disk that fills up: each file accepts `writes` more writes, and new files cannot be created.
+    pub(crate) fn fill_after_writes(&self, writes: u32) {
+        self.set_write_limit(Some(writes));
+    }
+
+    /// Makes writes succeed again after [`Self::fill_after_writes`].
+    pub(crate) fn free_space(&self) {
+        self.set_write_limit(None);
+    }
+
+    fn set_write_limit(&self, writes: Option<u32>) {
         *self.is_full.lock() = writes.is_some();
         self.files.lock().values().for_each(|file| file.fail_after(writes));
     }
 
-    pub(crate) fn lose_power(&self, random: &mut Random) {
+    pub(crate) fn lose_power(&self, rng: &mut SeededRng) {
         for file in self.files.lock().values() {
-            file.lose_power(|unsynced| unsynced.truncate(random.between(0, unsynced.len() as u64) as usize));
+            file.simulate_power_loss(|unsynced| unsynced.truncate(rng.between(0, unsynced.len() as u64) as usize));
         }
     }
 }
 
 #[derive(Default)]
-struct Network {
-    running: BTreeMap<ReplicaId, Raft>,
-    /// Directions in which bytes vanish.
-    blocked: BTreeSet<(ReplicaId, ReplicaId)>,
+struct TestGroupNetwork {
+    replicas: BTreeMap<ReplicaId, Raft>,
+    /// The `(from, to)` pairs for which traffic is silently dropped.
+    blocked_links: BTreeSet<(ReplicaId, ReplicaId)>,
     tasks: JoinSet<()>,
 }
 
-pub(crate) struct Host {
+pub(crate) struct TestReplicaHost {
     id: ReplicaId,
-    disk: Arc<Disk>,
-    network: Arc<Signal<Network>>,
-    boot: Instant,
+    disk: Arc<TestDisk>,
+    network: Arc<WatchCell<TestGroupNetwork>>,
+    booted_at: Instant,
 }
 
-impl Host {
+impl TestReplicaHost {
     /// Returns a host without peers.
-    pub(crate) fn alone(disk: Arc<Disk>) -> Arc<Self> {
-        Arc::new(Self { id: 1, disk, network: Arc::default(), boot: Instant::now() })
+    pub(crate) fn standalone(disk: Arc<TestDisk>) -> Arc<Self> {
+        Arc::new(Self { id: 1, disk, network: Arc::default(), booted_at: Instant::now() })
     }
 }
 
-impl Environment for Host {
-    fn open(&self, name: &str) -> io::Result<Arc<dyn Storage>> {
+impl ReplicaEnvironment for TestReplicaHost {
+    fn open(&self, name: &str) -> io::Result<Arc<dyn WalStorage>> {
         if *self.disk.is_full.lock() && !self.disk.files.lock().contains_key(name) {
             return Err(io::ErrorKind::StorageFull.into());
         }
@@ -75,36 +88,37 @@ impl Environment for Host {
     }
 
     fn uptime(&self) -> Duration {
-        self.boot.elapsed()
+        self.booted_at.elapsed()
     }
 
-    fn connect(&self, to: ReplicaId) -> BoxFuture<'_, io::Result<Stream>> {
+    fn connect(&self, to: ReplicaId) -> BoxFuture<'_, io::Result<BoxedStream>> {
         let from = self.id;
-        let shared = self.network.clone();
+        let network_handle = self.network.clone();
         let mut network = self.network.lock();
-        let stream = network.running.get(&to).cloned().map(|raft| {
-            let (client, near) = tokio::io::duplex(CHUNK_BYTES);
-            let (far, server) = tokio::io::duplex(CHUNK_BYTES);
+        let stream = network.replicas.get(&to).cloned().map(|raft| {
+            let (client, client_proxy) = tokio::io::duplex(CHUNK_BYTES);
+            let (server_proxy, server) = tokio::io::duplex(CHUNK_BYTES);
             while network.tasks.try_join_next().transpose().unwrap().is_some() {}
             network.tasks.spawn(async move {
-                let (near_reader, near_writer) = tokio::io::split(near);
-                let (far_reader, far_writer) = tokio::io::split(far);
-                let (served, ..) = tokio::join!(
+                let (client_reader, client_writer) = tokio::io::split(client_proxy);
+                let (server_reader, server_writer) = tokio::io::split(server_proxy);
+                let (serve_result, ..) = tokio::join!(
                     raft.serve(from, Box::new(server)),
-                    forward(&shared, from, to, near_reader, far_writer),
-                    forward(&shared, to, from, far_reader, near_writer),
+                    forward(&network_handle, from, to, client_reader, server_writer),
+                    forward(&network_handle, to, from, server_reader, client_writer),
                 );
-                assert!(!served.is_err_and(|error| error.kind() == io::ErrorKind::InvalidData));
+                assert!(!serve_result.is_err_and(|error| error.kind() == io::ErrorKind::InvalidData));
             });
-            Box::new(client) as Stream
+            Box::new(client) as BoxedStream
         });
         Box::pin(std::future::ready(stream.ok_or(io::ErrorKind::ConnectionRefused.into())))
     }
 }
 
-/// Copies one direction of a connection. Once it is blocked it stays silent, as TCP does after a long outage.
+/// Forwards one direction of a connection. Once the link is blocked, this connection stays stalled even if the network
+/// heals, like a TCP connection after a long outage.
 async fn forward(
-    network: &Signal<Network>,
+    network: &WatchCell<TestGroupNetwork>,
     from: ReplicaId,
     to: ReplicaId,
     mut reader: impl AsyncRead + Unpin,
@@ -115,8 +129,8 @@ async fn forward(
         buffer.clear();
         let count = reader.read_buf(&mut buffer).await?;
         sleep(LATENCY).await;
-        if network.lock().blocked.contains(&(from, to)) {
-            sleep(PATIENCE).await;
+        if network.lock().blocked_links.contains(&(from, to)) {
+            sleep(TEST_TIMEOUT).await;
             return Ok(());
         }
         if count == 0 {
@@ -126,15 +140,15 @@ async fn forward(
     }
 }
 
-pub(crate) struct Group {
+pub(crate) struct TestGroup {
     pub(crate) ids: Vec<ReplicaId>,
     seed: u64,
-    disks: BTreeMap<ReplicaId, Arc<Disk>>,
-    network: Arc<Signal<Network>>,
+    disks: BTreeMap<ReplicaId, Arc<TestDisk>>,
+    network: Arc<WatchCell<TestGroupNetwork>>,
     processes: BTreeMap<ReplicaId, JoinSet<()>>,
 }
 
-impl Group {
+impl TestGroup {
     /// Returns a group whose replicas are not started yet.
     pub(crate) fn stopped(size: usize, seed: u64) -> Self {
         let ids = [7, 3, 12, 40, 9][..size].to_vec();
@@ -149,16 +163,21 @@ impl Group {
     }
 
     pub(crate) fn start(&mut self, id: ReplicaId) {
-        let host = Host { id, disk: self.disks[&id].clone(), network: self.network.clone(), boot: Instant::now() };
-        let config = Config { id, replicas: self.ids.clone(), seed: self.seed };
+        let host = TestReplicaHost {
+            id,
+            disk: self.disks[&id].clone(),
+            network: self.network.clone(),
+            booted_at: Instant::now(),
+        };
+        let config = RaftConfig { id, replicas: self.ids.clone(), seed: self.seed };
         let (raft, tasks) = crate::start(config, Arc::new(host)).unwrap();
-        self.network.lock().running.insert(id, raft);
+        self.network.lock().replicas.insert(id, raft);
         self.processes.insert(id, [tasks.storage, tasks.network].into_iter().collect());
     }
 
     /// Stops a replica, and fails if it has panicked.
     pub(crate) async fn kill(&mut self, id: ReplicaId) {
-        self.network.lock().running.remove(&id);
+        self.network.lock().replicas.remove(&id);
         let Some(mut process) = self.processes.remove(&id) else { return };
         process.abort_all();
         while let Some(result) = process.join_next().await {
@@ -170,62 +189,63 @@ impl Group {
         self.processes.keys().copied().collect()
     }
 
-    pub(crate) fn disk(&self, id: ReplicaId) -> &Disk {
+    pub(crate) fn disk(&self, id: ReplicaId) -> &TestDisk {
         &self.disks[&id]
     }
 
     pub(crate) fn raft(&self, id: ReplicaId) -> Raft {
-        self.network.lock().running[&id].clone()
+        self.network.lock().replicas[&id].clone()
     }
 
-    pub(crate) fn state(&self, id: ReplicaId) -> State {
-        self.raft(id).state().borrow().clone()
+    pub(crate) fn status(&self, id: ReplicaId) -> RaftStatus {
+        self.raft(id).status().borrow().clone()
     }
 
     pub(crate) fn block(&self, from: ReplicaId, to: ReplicaId) {
-        self.network.lock().blocked.insert((from, to));
+        self.network.lock().blocked_links.insert((from, to));
     }
 
     pub(crate) fn isolate(&self, id: ReplicaId) {
-        self.network.lock().blocked.extend(self.ids.iter().flat_map(|&other| [(id, other), (other, id)]));
+        self.network.lock().blocked_links.extend(self.ids.iter().flat_map(|&other| [(id, other), (other, id)]));
     }
 
     pub(crate) fn heal(&self) {
-        self.network.lock().blocked.clear();
+        self.network.lock().blocked_links.clear();
     }
 
-    /// Waits for the next leadership of any running replica.
+    /// Waits until any running replica becomes the leader of a new term.
     pub(crate) async fn next_leader(&self) -> (ReplicaId, Leadership) {
         let rafts: Vec<_> = self.running_ids().into_iter().map(|id| (id, self.raft(id))).collect();
-        let mut waits: Vec<_> = rafts.iter().map(|(id, raft)| Box::pin(async { (*id, raft.lead().await) })).collect();
-        let first = std::future::poll_fn(|context| {
-            let mut polls = waits.iter_mut().map(|wait| wait.as_mut().poll(context));
+        let mut futures: Vec<_> =
+            rafts.iter().map(|(id, raft)| Box::pin(async { (*id, raft.wait_for_leadership().await) })).collect();
+        let first_leader = std::future::poll_fn(|context| {
+            let mut polls = futures.iter_mut().map(|future| future.as_mut().poll(context));
             polls.find(std::task::Poll::is_ready).unwrap_or(std::task::Poll::Pending)
         });
-        patiently(first).await
+        with_test_timeout(first_leader).await
     }
 
-    pub(crate) async fn wait_for(&self, id: ReplicaId, condition: impl FnMut(&State) -> bool) {
-        patiently(self.raft(id).state().wait_for(condition)).await.unwrap();
+    pub(crate) async fn wait_for(&self, id: ReplicaId, condition: impl FnMut(&RaftStatus) -> bool) {
+        with_test_timeout(self.raft(id).status().wait_for(condition)).await.unwrap();
     }
 
-    /// Waits until all running replicas have committed what `leader` has, and returns those records.
-    pub(crate) async fn converge(&self, leader: ReplicaId) -> Vec<Record> {
-        let committed = self.state(leader).committed;
+    /// Waits until all running replicas have caught up with `leader`, and returns the leader's committed records.
+    pub(crate) async fn converge(&self, leader: ReplicaId) -> Vec<LogRecord> {
+        let committed = self.status(leader).committed;
         let records = self.records(leader);
         for id in self.running_ids() {
-            self.wait_for(id, |state| state.committed >= committed).await;
+            self.wait_for(id, |status| status.committed >= committed).await;
             assert!(self.records(id).starts_with(&records), "the log of replica {id} differs");
         }
         records
     }
 
-    /// Returns the committed records, without the entries that start terms.
-    pub(crate) fn records(&self, id: ReplicaId) -> Vec<Record> {
+    /// Returns the committed records, excluding the empty entry that starts each term.
+    pub(crate) fn records(&self, id: ReplicaId) -> Vec<LogRecord> {
         self.entries(id, 0).into_iter().filter(|record| !record.header.is_empty()).collect()
     }
 
-    pub(crate) fn entries(&self, id: ReplicaId, from: usize) -> Vec<Record> {
+    pub(crate) fn entries(&self, id: ReplicaId, from: usize) -> Vec<LogRecord> {
         let raft = self.raft(id);
         let mut records = Vec::new();
         loop {
@@ -233,32 +253,39 @@ impl Group {
             if batch.is_empty() {
                 return records;
             }
-            records
-                .extend(batch.iter().map(|entry| Record { header: entry.header.clone(), body: entry.body().unwrap() }));
+            records.extend(
+                batch.iter().map(|entry| LogRecord { header: entry.header.clone(), body: entry.body().unwrap() }),
+            );
         }
     }
 }
 
-impl Drop for Group {
+impl Drop for TestGroup {
     fn drop(&mut self) {
-        // The network and the replicas refer to each other.
+        // Break the reference cycle between the network and the replicas.
         let network = std::mem::take(&mut *self.network.lock());
         drop(network);
     }
 }
 
-pub(crate) async fn patiently<T>(future: impl Future<Output = T>) -> T {
-    timeout(PATIENCE, future).await.expect("the condition is never met")
+pub(crate) async fn with_test_timeout<T>(future: impl Future<Output = T>) -> T {
+    timeout(TEST_TIMEOUT, future).await.expect("timed out in simulated time")
 }
 
-pub(crate) fn record(number: usize, body_bytes: usize) -> Record {
-    Record { header: number.to_string().into(), body: vec![number as u8; body_bytes].into() }
+/// Returns a record whose header is `number` and whose body is empty.
+pub(crate) fn small_record(number: usize) -> LogRecord {
+    record_with_body(number, 0)
+}
+
+/// Returns a record whose header is `number` and whose body is `body_bytes` long.
+pub(crate) fn record_with_body(number: usize, body_bytes: usize) -> LogRecord {
+    LogRecord { header: number.to_string().into(), body: vec![number as u8; body_bytes].into() }
 }
 
 /// Proposes records and waits until they are committed.
-pub(crate) async fn commit(leadership: &Leadership, records: &[Record]) -> Result<(), Arc<io::Error>> {
+pub(crate) async fn commit(leadership: &Leadership, records: &[LogRecord]) -> Result<(), Arc<io::Error>> {
     let sequence = leadership.propose(records.to_vec());
     let mut committed = leadership.committed();
-    let outcome = committed.wait_for(|committed| !committed.as_ref().is_ok_and(|&latest| latest < sequence));
-    patiently(outcome).await.unwrap().clone().map(drop)
+    let commit_wait = committed.wait_for(|committed| !committed.as_ref().is_ok_and(|&latest| latest < sequence));
+    with_test_timeout(commit_wait).await.unwrap().clone().map(drop)
 }

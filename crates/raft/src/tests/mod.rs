@@ -1,4 +1,4 @@
-//! Tests of whole groups under tokio's paused clock, where time passes only in simulation.
+//! Tests of complete Raft groups. They use tokio's paused clock, so all time is simulated.
 
 mod connections;
 mod elections;

@@ -1,52 +1,53 @@
-//! Seeded schedules of random faults. `TITAN_RAFT_SCHEDULES` sets how many run.
+//! Randomized fault-injection tests. Each seed produces one schedule of faults, and `TITAN_RAFT_SCHEDULES` sets the
+//! number of seeds.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
-use titan_random::Random;
+use titan_random::SeededRng;
 use tokio::time::{Instant, timeout};
 
-use super::group::{Group, commit, record};
-use crate::{Leadership, Record, ReplicaId};
+use super::group::{TestGroup, commit, record_with_body, small_record};
+use crate::{Leadership, LogRecord, ReplicaId};
 
 const DEFAULT_SCHEDULES: u64 = 40;
 const STEPS: usize = 120;
 
-struct Term {
+struct ObservedTerm {
     leadership: Leadership,
-    proposed: Vec<Record>,
-    acknowledged: usize,
+    proposed_records: Vec<LogRecord>,
+    acknowledged_count: usize,
 }
 
-struct Schedule {
-    group: Group,
-    random: Random,
-    terms: Vec<Term>,
-    /// The longest committed log that any replica has shown.
-    log: Vec<Record>,
-    /// How much of each running replica's log has been compared with it.
-    checked: BTreeMap<ReplicaId, usize>,
-    /// When each leader was elected.
+struct RaftSimulation {
+    group: TestGroup,
+    rng: SeededRng,
+    terms: Vec<ObservedTerm>,
+    /// The longest committed log seen on any replica.
+    longest_log: Vec<LogRecord>,
+    /// For each running replica, the number of entries that have been compared with `longest_log`.
+    checked_entries: BTreeMap<ReplicaId, usize>,
+    /// The time and winner of each election.
     elections: Vec<(Instant, ReplicaId)>,
 }
 
-impl Schedule {
+impl RaftSimulation {
     async fn inject_fault(&mut self) {
         let group = &mut self.group;
-        let random = &mut self.random;
-        let id = random.pick(&group.ids);
-        match random.between(0, 23) {
+        let rng = &mut self.rng;
+        let id = rng.pick(&group.ids);
+        match rng.between(0, 23) {
             0 => group.isolate(id),
-            1 => group.block(id, random.pick(&group.ids)),
+            1 => group.block(id, rng.pick(&group.ids)),
             2..=4 => group.heal(),
-            5 => group.disk(id).fill_after(Some(random.between(0, 3) as u32)),
-            6..=8 => group.disk(id).fill_after(None),
+            5 => group.disk(id).fill_after_writes(rng.between(0, 3) as u32),
+            6..=8 => group.disk(id).free_space(),
             9 | 10 => {
                 group.kill(id).await;
-                self.checked.remove(&id);
-                if random.pick(&[true, false]) {
-                    group.disk(id).lose_power(random);
+                self.checked_entries.remove(&id);
+                if rng.pick(&[true, false]) {
+                    group.disk(id).lose_power(rng);
                 }
             }
             11 => self.terms.iter().for_each(|term| term.leadership.resign(io::Error::other("resigned"))),
@@ -56,10 +57,10 @@ impl Schedule {
     }
 
     fn propose(&mut self, step: usize) {
-        for (position, term) in self.terms.iter_mut().enumerate().filter(|(_, term)| !term.leadership.is_lost()) {
-            let record = record(position * STEPS + step, self.random.pick(&[0, 10, 100, 17_000]));
+        for (term_index, term) in self.terms.iter_mut().enumerate().filter(|(_, term)| !term.leadership.is_lost()) {
+            let record = record_with_body(term_index * STEPS + step, self.rng.pick(&[0, 10, 100, 17_000]));
             term.leadership.propose(vec![record.clone()]);
-            term.proposed.push(record);
+            term.proposed_records.push(record);
         }
     }
 
@@ -67,16 +68,16 @@ impl Schedule {
         if let Ok((id, leadership)) = timeout(duration, self.group.next_leader()).await {
             let records = self.group.records(id);
             for term in &self.terms {
-                let acknowledged = &term.proposed[..term.acknowledged];
-                let is_complete = acknowledged.iter().all(|record| records.contains(record));
+                let acknowledged_records = &term.proposed_records[..term.acknowledged_count];
+                let is_complete = acknowledged_records.iter().all(|record| records.contains(record));
                 assert!(is_complete || leadership.is_lost(), "a new leader lacks an acknowledged record");
             }
-            self.terms.push(Term { leadership, proposed: Vec::new(), acknowledged: 0 });
+            self.terms.push(ObservedTerm { leadership, proposed_records: Vec::new(), acknowledged_count: 0 });
             self.elections.push((Instant::now(), id));
         }
         for term in &mut self.terms {
             if let Ok(sequence) = *term.leadership.committed().borrow() {
-                term.acknowledged = term.proposed.len().min(sequence as usize);
+                term.acknowledged_count = term.proposed_records.len().min(sequence as usize);
             }
         }
         self.compare_logs();
@@ -84,23 +85,23 @@ impl Schedule {
 
     fn compare_logs(&mut self) {
         for id in self.group.running_ids() {
-            let checked = self.checked.entry(id).or_default();
-            assert!(self.group.state(id).committed >= *checked as u64, "the commit index of {id} has decreased");
-            for entry in self.group.entries(id, *checked) {
-                match self.log.get(*checked) {
-                    Some(expected) => assert!(entry == *expected, "replica {id} differs at position {checked}"),
-                    None => self.log.push(entry),
+            let position = self.checked_entries.entry(id).or_default();
+            assert!(self.group.status(id).committed >= *position as u64, "the commit index of {id} has decreased");
+            for entry in self.group.entries(id, *position) {
+                match self.longest_log.get(*position) {
+                    Some(expected) => assert!(entry == *expected, "replica {id} differs at position {position}"),
+                    None => self.longest_log.push(entry),
                 }
-                *checked += 1;
+                *position += 1;
             }
         }
     }
 
-    /// Ends all faults, and checks that the group recovers with every acknowledged record.
+    /// Clears all faults, and checks that the group recovers with every acknowledged record.
     async fn finish(&mut self) {
         self.group.heal();
         for id in self.group.ids.clone() {
-            self.group.disk(id).fill_after(None);
+            self.group.disk(id).free_space();
             if !self.group.running_ids().contains(&id) {
                 self.group.start(id);
             }
@@ -109,17 +110,18 @@ impl Schedule {
         while Instant::now() < deadline {
             self.run_for(Duration::from_secs(1)).await;
         }
-        commit(&self.terms.last().unwrap().leadership, &[record(usize::MAX, 0)]).await.unwrap();
+        commit(&self.terms.last().unwrap().leadership, &[small_record(usize::MAX)]).await.unwrap();
         let records = self.group.converge(self.elections.last().unwrap().1).await;
         self.compare_logs();
         // The log consists of a prefix of each term's proposals.
         let mut rest = &records[..];
         for term in &self.terms {
-            let count = rest.iter().zip(&term.proposed).take_while(|(found, proposed)| found == proposed).count();
-            assert!(count >= term.acknowledged, "an acknowledged record is lost");
+            let count =
+                rest.iter().zip(&term.proposed_records).take_while(|(actual, proposed)| actual == proposed).count();
+            assert!(count >= term.acknowledged_count, "an acknowledged record is lost");
             rest = &rest[count..];
         }
-        assert_eq!(rest, [record(usize::MAX, 0)]);
+        assert_eq!(rest, [small_record(usize::MAX)]);
         for id in self.group.running_ids() {
             self.group.kill(id).await;
         }
@@ -127,42 +129,45 @@ impl Schedule {
 }
 
 /// Runs a schedule, and returns its elections and its log.
-fn run(seed: u64) -> (Vec<(Duration, ReplicaId)>, Vec<Record>) {
+fn run_schedule(seed: u64) -> (Vec<(Duration, ReplicaId)>, Vec<LogRecord>) {
     println!("seed {seed}");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     runtime.block_on(async {
-        let mut random = Random::new(seed);
+        let mut rng = SeededRng::new(seed);
         let started = Instant::now();
-        let group = Group::running(random.pick(&[1, 2, 3, 3, 3, 5]), seed);
-        let mut schedule = Schedule {
+        let group = TestGroup::running(rng.pick(&[1, 2, 3, 3, 3, 5]), seed);
+        let mut simulation = RaftSimulation {
             group,
-            random,
+            rng,
             terms: Vec::new(),
-            log: Vec::new(),
-            checked: BTreeMap::new(),
+            longest_log: Vec::new(),
+            checked_entries: BTreeMap::new(),
             elections: Vec::new(),
         };
         for step in 0..STEPS {
-            schedule.propose(step);
-            let duration_ms = schedule.random.pick(&[0, 1, 2, 5, 100, 700, 2_500]);
-            schedule.run_for(Duration::from_millis(duration_ms)).await;
-            schedule.inject_fault().await;
+            simulation.propose(step);
+            let duration_ms = simulation.rng.pick(&[0, 1, 2, 5, 100, 700, 2_500]);
+            simulation.run_for(Duration::from_millis(duration_ms)).await;
+            simulation.inject_fault().await;
         }
-        schedule.finish().await;
-        (schedule.elections.iter().map(|&(at, id)| (at - started, id)).collect(), schedule.log)
+        simulation.finish().await;
+        (
+            simulation.elections.iter().map(|&(elected_at, id)| (elected_at - started, id)).collect(),
+            simulation.longest_log,
+        )
     })
 }
 
 #[test]
-fn committed_logs_agree_and_keep_acknowledged_records_under_random_faults() {
+fn logs_agree_and_keep_acknowledged_records_under_random_faults() {
     let count = std::env::var("TITAN_RAFT_SCHEDULES").map_or(DEFAULT_SCHEDULES, |count| count.parse().unwrap());
-    let elections: usize = (0..count).map(|seed| run(seed).0.len()).sum();
-    assert!(elections as u64 > 2 * count, "the schedules are too tame");
+    let election_count: usize = (0..count).map(|seed| run_schedule(seed).0.len()).sum();
+    assert!(election_count as u64 > 2 * count, "the faults caused too few elections");
 }
 
 #[test]
-fn a_seed_determines_the_whole_run() {
+fn same_seed_produces_same_run() {
     for seed in 0..6 {
-        assert!(run(seed) == run(seed));
+        assert!(run_schedule(seed) == run_schedule(seed));
     }
 }

@@ -1,26 +1,26 @@
-//! Restarts, full disks and the layout of the files.
+//! Tests of restarts, full disks and the file layout.
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use titan_random::Random;
-use titan_wal::Storage;
+use titan_random::SeededRng;
+use titan_wal::WalStorage;
 use tokio::time::timeout;
 
-use super::group::{Disk, Group, Host, commit, record};
+use super::group::{DEFAULT_SEED, TestDisk, TestGroup, TestReplicaHost, commit, record_with_body, small_record};
 use crate::log::format::{DATA_FILE, LOG_FILE};
-use crate::{Config, Record, start};
+use crate::{LogRecord, RaftConfig, start};
 
 #[tokio::test(start_paused = true)]
-async fn acknowledged_records_survive_a_power_loss_on_all_replicas() {
-    let mut group = Group::running(3, 0);
+async fn acknowledged_records_survive_power_loss_on_all_replicas() {
+    let mut group = TestGroup::running(3, DEFAULT_SEED);
     let (_, leadership) = group.next_leader().await;
-    let records = [record(0, 10), record(1, 100_000)];
+    let records = [record_with_body(0, 10), record_with_body(1, 100_000)];
     commit(&leadership, &records).await.unwrap();
     for id in group.ids.clone() {
         group.kill(id).await;
-        group.disk(id).lose_power(&mut Random::new(0));
+        group.disk(id).lose_power(&mut SeededRng::new(0));
     }
     assert_eq!(leadership.lost().await.to_string(), "the replica has stopped");
     // The old leader stays down.
@@ -31,70 +31,78 @@ async fn acknowledged_records_survive_a_power_loss_on_all_replicas() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replica_that_restarts_without_a_quorum_serves_its_committed_records() {
-    let mut group = Group::running(3, 0);
+async fn restarted_replica_serves_committed_records_without_quorum() {
+    let mut group = TestGroup::running(3, DEFAULT_SEED);
     let (_, leadership) = group.next_leader().await;
-    commit(&leadership, &[record(0, 0)]).await.unwrap();
+    commit(&leadership, &[small_record(0)]).await.unwrap();
+    // Let a few ticks pass, so that every replica writes the commit index.
     tokio::time::timeout(Duration::from_millis(500), leadership.lost()).await.unwrap_err();
     for id in group.ids.clone() {
         group.kill(id).await;
     }
     for id in group.ids.clone() {
         group.start(id);
-        assert_eq!((group.state(id).committed, group.records(id)), (2, vec![record(0, 0)]));
+        assert_eq!((group.status(id).committed, group.records(id)), (2, vec![small_record(0)]));
         group.kill(id).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_with_a_full_disk_withdraws_and_rejoins_when_there_is_space() {
+async fn leader_withdraws_on_full_disk_and_rejoins_when_freed() {
     for (writes, body_bytes) in [(0, 0), (1, 0), (0, 50_000), (1, 50_000)] {
-        let group = Group::running(3, 0);
-        let (old_leader, old) = group.next_leader().await;
-        commit(&old, &[record(0, 0)]).await.unwrap();
-        group.disk(old_leader).fill_after(Some(writes));
-        assert_eq!(commit(&old, &[record(1, body_bytes)]).await.unwrap_err().kind(), io::ErrorKind::StorageFull);
-        group.disk(old_leader).fill_after(Some(0));
-        let (leader, new) = group.next_leader().await;
-        commit(&new, &[record(2, body_bytes)]).await.unwrap();
-        let mut state = group.raft(old_leader).state();
-        assert!(timeout(Duration::from_secs(10), state.wait_for(|state| state.error.is_none())).await.is_err());
-        assert_eq!(group.records(old_leader), [record(0, 0)]);
-        group.disk(old_leader).fill_after(None);
+        let group = TestGroup::running(3, DEFAULT_SEED);
+        let (old_leader, old_leadership) = group.next_leader().await;
+        commit(&old_leadership, &[small_record(0)]).await.unwrap();
+        group.disk(old_leader).fill_after_writes(writes);
+        assert_eq!(
+            commit(&old_leadership, &[record_with_body(1, body_bytes)]).await.unwrap_err().kind(),
+            io::ErrorKind::StorageFull
+        );
+        group.disk(old_leader).fill_after_writes(0);
+        let (leader, new_leadership) = group.next_leader().await;
+        commit(&new_leadership, &[record_with_body(2, body_bytes)]).await.unwrap();
+        let mut status = group.raft(old_leader).status();
+        assert!(timeout(Duration::from_secs(10), status.wait_for(|status| status.error.is_none())).await.is_err());
+        assert_eq!(group.records(old_leader), [small_record(0)]);
+        group.disk(old_leader).free_space();
         let records = timeout(Duration::from_secs(4), group.converge(leader)).await.unwrap();
-        assert_eq!(records.last(), Some(&record(2, body_bytes)));
+        assert_eq!(records.last(), Some(&record_with_body(2, body_bytes)));
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replica_starts_withdrawn_on_a_full_disk() {
-    for existing in [&[][..], &[LOG_FILE, DATA_FILE]] {
-        let mut group = Group::stopped(1, 0);
+async fn replica_starts_withdrawn_on_full_disk() {
+    for existing_files in [&[][..], &[LOG_FILE, DATA_FILE]] {
+        let mut group = TestGroup::stopped(1, DEFAULT_SEED);
         let id = group.ids[0];
-        existing.iter().for_each(|name| drop(group.disk(id).file(name)));
-        group.disk(id).fill_after(Some(0));
+        existing_files.iter().for_each(|name| drop(group.disk(id).file(name)));
+        group.disk(id).fill_after_writes(0);
         group.start(id);
-        assert!(group.state(id).error.is_some() && group.records(id).is_empty());
-        group.disk(id).fill_after(None);
-        commit(&group.next_leader().await.1, &[record(0, 0)]).await.unwrap();
+        assert!(group.status(id).error.is_some() && group.records(id).is_empty());
+        group.disk(id).free_space();
+        commit(&group.next_leader().await.1, &[small_record(0)]).await.unwrap();
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn large_parts_stay_out_of_the_log_and_are_verified_when_read() {
-    let group = Group::running(3, 0);
+async fn large_parts_use_data_file_and_are_verified_on_read() {
+    let group = TestGroup::running(3, DEFAULT_SEED);
     let (leader, leadership) = group.next_leader().await;
-    let records =
-        [Record { header: vec![1; 1_200_000].into(), ..record(0, 1 << 20) }, record(1, 1 << 20), record(2, 1 << 20)];
+    let records = [
+        LogRecord { header: vec![1; 1_200_000].into(), ..record_with_body(0, 1 << 20) },
+        record_with_body(1, 1 << 20),
+        record_with_body(2, 1 << 20),
+    ];
     commit(&leadership, &records).await.unwrap();
     assert!(group.converge(leader).await == records);
     assert!(group.ids.iter().all(|&id| group.disk(id).file(LOG_FILE).size().unwrap() < 1_000));
 
     let raft = group.raft(leader);
-    assert_eq!(raft.read(1, 1_000).unwrap().len(), 1, "a large header counts");
-    let data = group.disk(leader).file(DATA_FILE);
-    data.truncate(data.size().unwrap() - 1).unwrap();
-    data.append(&[0xff]).unwrap();
+    assert_eq!(raft.read(1, 1_000).unwrap().len(), 1, "a large header counts toward the read limit");
+    // Corrupt the last byte of the last record's body.
+    let data_file = group.disk(leader).file(DATA_FILE);
+    data_file.truncate(data_file.size().unwrap() - 1).unwrap();
+    data_file.append(&[0xff]).unwrap();
     let stored = raft.read(2, 1_000).unwrap();
     assert!(stored[0].body().is_ok());
     assert_eq!((stored[1].body_len(), stored[1].body().unwrap_err().kind()), (1 << 20, io::ErrorKind::InvalidData));
@@ -102,10 +110,11 @@ async fn large_parts_stay_out_of_the_log_and_are_verified_when_read() {
 }
 
 #[test]
-fn an_invalid_group_or_the_log_of_another_replica_is_refused() {
-    let disk = Arc::new(Disk::default());
-    let open =
-        |id, replicas: &[_]| start(Config { id, replicas: replicas.to_vec(), seed: 0 }, Host::alone(disk.clone()));
+fn rejects_invalid_group_and_log_of_another_replica() {
+    let disk = Arc::new(TestDisk::default());
+    let open = |id, replicas: &[_]| {
+        start(RaftConfig { id, replicas: replicas.to_vec(), seed: 0 }, TestReplicaHost::standalone(disk.clone()))
+    };
     for replicas in [&[][..], &[2], &[1, 0], &[1, 2, 2], &[1, 2, 3, 4, 5, 6, 7, 8, 9, 10]] {
         assert_eq!(open(1, replicas).unwrap_err().kind(), io::ErrorKind::InvalidInput);
     }

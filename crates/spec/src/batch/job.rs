@@ -1,4 +1,4 @@
-//! One job: what its tasks run, with which values and files, and what they need of a host.
+//! The specification of a job: its command or kernel, values, files and resource request.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -8,92 +8,99 @@ use kernels::OutputKind;
 use serde::{Deserialize, Serialize};
 use titan_collections::SortedMap;
 use titan_config::as_text;
-use titan_config::pattern::{Pattern, ShellLine};
+use titan_config::templates::{ShellTemplate, Template};
 use titan_config::units::{UnitError, human_duration};
-use titan_config::values::split::Splitting;
-use titan_manager::{Dependency, Request, Rerun};
-use titan_proto::command::Word;
+use titan_config::values::split::SplitRules;
+use titan_manager::{JobDependency, RerunPolicy, ResourceRequest};
+use titan_proto::command::CommandArg;
 use titan_proto::id::JobId;
 
-use super::array::Array;
-use super::lists::Lists;
-use super::service::Service;
+use super::array::TaskArray;
+use super::lists::ValueLists;
+use super::service::ServiceSettings;
 use crate::order::{JobNode, TaskOrder};
-use crate::paths::{FileVersion, Input, shown};
+use crate::paths::{DeclaredInput, FileVersion, printable_path};
 
-/// A job of a batch. Front ends create it with a [`JobBuilder`](super::JobBuilder).
+/// One job of a batch. Front ends create jobs with a [`JobBuilder`](super::JobBuilder).
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Job {
-    /// Name of the job, for people.
+    /// Display name of the job.
     pub name: String,
-    /// The command or the kernel.
-    pub run: Run,
-    /// The values of its tasks.
-    pub values: Values,
-    /// Files that each task is given.
+    /// The command or kernel that the tasks run.
+    pub run: RunSpec,
+    /// The source of each task's values.
+    pub values: JobValues,
+    /// Files that are uploaded for each task.
     pub inputs: Vec<InputSpec>,
-    /// Files that each task leaves. If it doesn't, it has failed.
-    pub outputs: Vec<Pattern>,
-    /// Files that all tasks are given. They are sent to each host once.
-    pub base: Vec<Input>,
-    /// The project that all tasks run in. Without `outputs`, every file that they create or change is downloaded.
+    /// Files that each task must produce. A task fails if one is missing.
+    pub outputs: Vec<Template>,
+    /// Files that all tasks share. They are uploaded to each host once.
+    #[serde(rename = "base")]
+    pub shared_inputs: Vec<DeclaredInput>,
+    /// If set, tasks run in a copy of the project. If `outputs` is empty, every file that they create or modify is
+    /// downloaded.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sync: Option<ProjectSync>,
     /// Whether tasks run in the project's Python environment.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_venv: bool,
-    /// What one attempt of a task passes on to the next.
+    /// State that is passed from one attempt of a task to the next.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub checkpoint: Option<Checkpoint>,
     /// Standard input of each task.
-    pub stdin: Stdin,
-    /// Environment variables. A later one replaces an earlier one of the same name.
-    pub env: Vec<Variable>,
-    /// Folder in which tasks run.
+    pub stdin: StdinSpec,
+    /// Environment variables. If a name occurs twice, the later entry wins.
+    pub env: Vec<EnvVar>,
+    /// Working directory of the tasks.
     pub workdir: Workdir,
-    /// Script that runs once on each host under `sh` before the first task, which gets the environment that it leaves.
+    /// A `sh` script that runs once per host, before the first task. Tasks inherit the environment that it sets up.
     #[serde(with = "as_text")]
     pub setup: Option<Vec<u8>>,
-    /// Longest time that a task may run.
+    /// Maximum run time of a task.
     pub timeout: Option<Duration>,
-    /// Number added to the niceness of tasks.
+    /// Niceness increment for task processes.
     pub nice: i32,
-    /// True if nobody wants what tasks write.
-    pub is_mute: bool,
+    /// Whether the stdout and stderr of tasks are discarded instead of captured.
+    #[serde(rename = "is_mute")]
+    pub discards_output: bool,
     /// Cores, memory, resources and labels that a task needs.
-    pub request: Request,
-    /// Further tries of a task after the first. None: as the batch or its cluster has it.
+    pub request: ResourceRequest,
+    /// Number of retries for a failed task. `None` falls back to the batch's or the cluster's setting.
     pub retries: Option<u32>,
-    /// Time that a task waits for its next try.
+    /// Delay before a retry.
     pub retry_wait: Option<Duration>,
-    /// Tasks with a higher priority go first.
+    /// Tasks with a higher priority are scheduled first.
     pub priority: i32,
-    /// Rule for running a task again that may still run elsewhere. None: anytime if it leaves nothing but its outputs.
-    pub rerun: Option<Rerun>,
-    /// Whether a task may be rerun at once when its host stops responding, even though it has side effects.
+    /// When a task may be rerun while an earlier attempt might still be running.
+    ///
+    /// If `None`, a task whose only effects are its declared outputs may be rerun at any time.
+    pub rerun: Option<RerunPolicy>,
+    /// Whether a task may be rerun as soon as its host stops responding, even though it has side effects.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_idempotent: bool,
-    /// Jobs that this one waits for, and services that it needs.
-    pub after: Vec<Dependency>,
-    /// Rules for a service, whose tasks run as long as others need them. None: they run to their end.
+    /// The jobs and services that this job depends on.
+    #[serde(rename = "after")]
+    pub dependencies: Vec<JobDependency>,
+    /// Set if this job is a service, whose tasks run for as long as other jobs need them instead of running to
+    /// completion.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub service: Option<Service>,
+    pub service: Option<ServiceSettings>,
 }
 
-/// How the batch's directory is sent to tasks.
+/// Settings for uploading the batch's root directory to the hosts (`--sync`).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProjectSync {
-    /// Patterns in the syntax of `.gitignore`, for files that are not sent.
+    /// Files to leave out, as `.gitignore`-style patterns.
     pub exclude: Vec<String>,
 }
 
-/// A file or directory that each attempt of a task gets from the previous one.
+/// A file or directory that each attempt of a task inherits from the previous attempt.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checkpoint {
-    /// Its path in the task directory.
-    pub path: Pattern,
-    /// Time between two saves while the task runs.
+    /// Path of the checkpoint in the task directory.
+    pub path: Template,
+    /// Interval between saves while the task is running.
     pub interval: Duration,
 }
 
@@ -102,285 +109,298 @@ pub enum CheckpointError {
     #[error(transparent)]
     InvalidInterval(#[from] UnitError),
     #[error("the checkpoint interval must be at least {}", human_duration(Checkpoint::MIN_INTERVAL))]
-    ShortInterval,
+    IntervalTooShort,
     #[error("the slot number cannot be part of a checkpoint's path")]
     SlotInPath,
-    #[error("checkpoint '{}' must be a relative path inside the task directory", shown(path))]
-    Outside { path: Vec<u8> },
+    #[error("checkpoint '{}' must be a relative path inside the task directory", printable_path(path))]
+    OutsideTaskDir { path: Vec<u8> },
 }
 
 impl Checkpoint {
     const DEFAULT_INTERVAL: Duration = Duration::from_secs(60);
     const MIN_INTERVAL: Duration = Duration::from_millis(100);
 
-    pub(super) fn new(path: Pattern, interval: Option<Duration>) -> Result<Self, CheckpointError> {
-        let interval = Self::check_interval(interval.unwrap_or(Self::DEFAULT_INTERVAL))?;
+    pub(super) fn new(path: Template, interval: Option<Duration>) -> Result<Self, CheckpointError> {
+        let interval = Self::validate_interval(interval.unwrap_or(Self::DEFAULT_INTERVAL))?;
         let checkpoint = Self { path, interval };
-        if checkpoint.path.names_slot() {
+        if checkpoint.path.uses_slot() {
             return Err(CheckpointError::SlotInPath);
         }
-        if !checkpoint.path.has_holes() {
-            checkpoint.place(&[], 1)?;
+        if !checkpoint.path.has_placeholders() {
+            checkpoint.expand_path(&[], 1)?;
         }
         Ok(checkpoint)
     }
 
-    pub(crate) fn check_interval(interval: Duration) -> Result<Duration, CheckpointError> {
-        if interval < Self::MIN_INTERVAL { Err(CheckpointError::ShortInterval) } else { Ok(interval) }
+    pub(crate) fn validate_interval(interval: Duration) -> Result<Duration, CheckpointError> {
+        if interval < Self::MIN_INTERVAL { Err(CheckpointError::IntervalTooShort) } else { Ok(interval) }
     }
 
-    /// Returns the path for one task.
-    pub fn place(&self, values: &[Vec<u8>], number: u64) -> Result<Vec<u8>, CheckpointError> {
-        let path = self.path.text(values, number);
-        let input = Input::new(&path, false).ok().filter(|input| input.anchor == 0);
-        input.map(|input| input.text).ok_or(CheckpointError::Outside { path })
+    /// Expands the checkpoint's path for one task. Fails if the result is outside the task directory.
+    pub fn expand_path(&self, values: &[Vec<u8>], task_number: u64) -> Result<Vec<u8>, CheckpointError> {
+        let path = self.path.expand_text(values, task_number);
+        let input = DeclaredInput::new(&path, false).ok().filter(|input| input.prefix_len == 0);
+        input.map(|input| input.local_path).ok_or(CheckpointError::OutsideTaskDir { path })
     }
 }
 
-/// Work of the tasks of a job.
+/// The command or kernel that a job's tasks run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Run {
+pub enum RunSpec {
     /// A program and its arguments.
-    Command(Vec<Pattern>),
-    /// A line of `sh`.
-    Shell(ShellLine),
-    /// One run of a kernel, which the tasks divide.
+    Command(Vec<Template>),
+    /// A script for `sh -c`.
+    Shell(ShellTemplate),
+    /// A single kernel run, divided among the tasks.
     Kernel(KernelRun),
-    /// A run of a kernel for each element of the array. Each leaves the job's only output.
-    Kernels {
-        /// Name of the kernel.
+    /// A separate kernel run for each array element. Each run writes the job's only output.
+    #[serde(rename = "kernels")]
+    KernelPerTask {
         kernel: String,
-        /// Its options.
-        options: Vec<(String, Pattern)>,
+        /// Option names and value templates.
+        options: Vec<(String, Template)>,
     },
 }
 
-impl Default for Run {
+impl Default for RunSpec {
     fn default() -> Self {
         Self::Command(Vec::new())
     }
 }
 
-impl Run {
-    /// Returns the arguments of a command, or its line of `sh`.
-    pub(super) fn patterns(&self) -> &[Pattern] {
+impl RunSpec {
+    /// Returns the templates of the command's arguments or shell script. Empty for a kernel.
+    pub(super) fn templates(&self) -> &[Template] {
         match self {
-            Self::Command(words) => words,
-            Self::Shell(line) => std::slice::from_ref(line.pattern()),
-            Self::Kernel(_) | Self::Kernels { .. } => &[],
+            Self::Command(args) => args,
+            Self::Shell(script) => std::slice::from_ref(script.template()),
+            Self::Kernel(_) | Self::KernelPerTask { .. } => &[],
         }
     }
 
-    /// Returns the services whose places stand in it.
-    pub fn services(&self) -> impl Iterator<Item = &str> {
-        self.patterns().iter().flat_map(Pattern::services)
+    /// Returns the names of the services that the command's placeholders refer to.
+    pub fn service_names(&self) -> impl Iterator<Item = &str> {
+        self.templates().iter().flat_map(Template::service_names)
     }
 }
 
-/// A run of a kernel.
+/// One invocation of a kernel.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KernelRun {
     /// Name of the kernel.
     pub kernel: String,
-    /// The options that were given.
+    /// The options that the user specified.
     pub options: BTreeMap<String, String>,
-    /// Destinations of its outputs, by their names.
-    pub outputs: SortedMap<String, Target>,
-    /// Number of slots that the work is divided for.
+    /// The destination of each output, by output name.
+    pub outputs: SortedMap<String, OutputTarget>,
+    /// Number of slots to divide the work among.
     pub slots: u32,
 }
 
 impl From<KernelRun> for Job {
     fn from(run: KernelRun) -> Self {
-        Self { name: run.kernel.clone(), run: Run::Kernel(run), ..Self::default() }
+        Self { name: run.kernel.clone(), run: RunSpec::Kernel(run), ..Self::default() }
     }
 }
 
 /// Destination of a kernel's output.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Target {
-    /// Standard output, written while results come.
+pub enum OutputTarget {
+    /// Standard output, streamed as results arrive.
     Stdout,
-    /// A file.
     File(#[serde(with = "as_text")] PathBuf),
-    /// A file that is encoded from a film's frames.
-    Film(#[serde(with = "as_text")] PathBuf),
-    /// A folder of files; made if it isn't there.
-    Folder(#[serde(with = "as_text")] PathBuf),
+    /// A video file, which an encoder creates from the kernel's frames.
+    #[serde(rename = "film")]
+    Video(#[serde(with = "as_text")] PathBuf),
+    /// A directory of files, created if it does not exist.
+    #[serde(rename = "folder")]
+    Directory(#[serde(with = "as_text")] PathBuf),
 }
 
-/// The extension of a video that needs no encoder.
-pub const RAW_VIDEO: &str = "y4m";
+/// File extension of uncompressed video, which needs no encoder.
+pub const RAW_VIDEO_EXTENSION: &str = "y4m";
 
-impl Target {
-    /// Returns the target for a kernel's output of that kind.
-    pub fn of(kind: OutputKind, path: PathBuf) -> Self {
-        let is_raw = path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case(RAW_VIDEO));
+impl OutputTarget {
+    /// Returns the target that writes an output of the given `kind` to `path`.
+    pub fn for_kind(kind: OutputKind, path: PathBuf) -> Self {
+        let is_raw = path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case(RAW_VIDEO_EXTENSION));
         match kind {
-            OutputKind::Folder => Self::Folder(path),
-            OutputKind::Film { .. } if !is_raw => Self::Film(path),
-            OutputKind::File | OutputKind::Film { .. } => Self::File(path),
+            OutputKind::Directory => Self::Directory(path),
+            OutputKind::Video { .. } if !is_raw => Self::Video(path),
+            OutputKind::File | OutputKind::Video { .. } => Self::File(path),
         }
     }
 
     pub fn path(&self) -> Option<&Path> {
         match self {
             Self::Stdout => None,
-            Self::File(path) | Self::Film(path) | Self::Folder(path) => Some(path),
+            Self::File(path) | Self::Video(path) | Self::Directory(path) => Some(path),
         }
     }
 }
 
-/// Values that tasks are made of.
+/// The source of a job's values, which determines the tasks that the job has.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[expect(clippy::large_enum_variant, reason = "there is one per job")]
-pub enum Values {
-    /// A task for each element of an array.
-    Array(Array),
-    /// A task for each value of lists, which are read while the batch runs.
-    Lists(Lists),
-    /// One task without values, which runs on this host.
+#[expect(clippy::large_enum_variant, reason = "each job has only one instance, so the size does not matter")]
+pub enum JobValues {
+    /// One task per array element.
+    Array(TaskArray),
+    /// One task per value, where the values are read from lists while the batch runs.
+    Lists(ValueLists),
+    /// A single task without values, pinned to the named host.
     OnHost(String),
-    /// Tasks that a program adds while the batch runs.
-    Given,
+    /// The values are supplied while the batch runs: through the library API, or from the log of a detached batch.
+    #[serde(rename = "given")]
+    Dynamic,
 }
 
-impl Default for Values {
+impl Default for JobValues {
     fn default() -> Self {
-        Self::Array(Array::default())
+        Self::Array(TaskArray::default())
     }
 }
 
 /// An environment variable.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Variable {
-    /// Its name.
+pub struct EnvVar {
     #[serde(with = "as_text")]
     pub name: Vec<u8>,
-    /// Its value.
-    pub value: Pattern,
+    pub value: Template,
 }
 
 /// An input of a job's tasks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum InputSpec {
-    /// A path, folder or pattern of files. It has the same path in the task's folder.
-    Path(Pattern),
-    /// A path that is another one in the task's folder.
+    /// A file, directory or glob pattern that keeps its relative path in the task directory.
+    Path(Template),
+    /// A file or directory that has a different path in the task directory.
     Mapped {
-        /// The path here.
-        from: Pattern,
-        /// The path in the task's folder.
-        to: Pattern,
+        /// The local path.
+        from: Template,
+        /// The path in the task directory.
+        to: Template,
     },
-    /// All outputs that another job has left.
-    OfJob(JobId),
+    /// All outputs of another job.
+    #[serde(rename = "of_job")]
+    JobOutputs(JobId),
 }
 
 impl InputSpec {
-    pub(super) fn path(&self) -> Option<&Pattern> {
+    pub(super) fn path(&self) -> Option<&Template> {
         if let Self::Path(path) = self { Some(path) } else { None }
     }
 }
 
-/// Standard input of tasks.
+/// The source of a task's standard input.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Stdin {
-    /// Nothing: `/dev/null`.
+pub enum StdinSpec {
+    /// Empty input: `/dev/null`.
     #[default]
-    Nothing,
-    /// A file here.
-    File(Pattern),
-    /// The file that is kept in the batch's directory.
-    Kept,
-    /// The chunk of the saved pipe that the task's values name.
+    #[serde(rename = "nothing")]
+    Null,
+    /// A local file.
+    File(Template),
+    /// Titan's own stdin, saved in the batch directory.
+    #[serde(rename = "kept")]
+    Saved,
+    /// A chunk of piped input that was saved in the batch directory. The task's values hold the chunk's position.
     PipeChunk,
-    /// The chunk of a file that the task's values name.
+    /// A chunk of a local file. The task's values hold the chunk's position.
     FileChunk {
         #[serde(with = "as_text")]
         path: PathBuf,
         version: FileVersion,
     },
-    /// One of `count` parts of a file. The task's last value is its number, from 1.
-    Part { file: Pattern, count: u64, rules: Splitting },
+    /// One of `count` parts of a file. The task's last value is the 1-based part number.
+    #[serde(rename = "part")]
+    FilePart { file: Template, count: u64, rules: SplitRules },
 }
 
-impl Stdin {
-    /// Returns the path that the user has named, if it may have placeholders.
-    pub fn file(&self) -> Option<&Pattern> {
+impl StdinSpec {
+    /// Returns the path template of the input file, for the variants that have one.
+    pub fn file(&self) -> Option<&Template> {
         match self {
-            Self::File(file) | Self::Part { file, .. } => Some(file),
+            Self::File(file) | Self::FilePart { file, .. } => Some(file),
             _ => None,
         }
     }
 
-    /// True if the task's values are the position of a chunk.
+    /// Returns `true` if the task's values hold the position of a chunk.
     pub fn is_chunk(&self) -> bool {
         matches!(self, Self::PipeChunk | Self::FileChunk { .. })
     }
 }
 
-/// Folder in which the tasks of a command run. Tasks that declare files always have a fresh one for each attempt.
+/// The working directory of a command's tasks. Tasks that declare files always get a new scratch directory for each
+/// attempt.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Workdir {
-    /// The batch's folder if all hosts are this machine, and a fresh one otherwise.
+    /// The batch's working directory if all hosts are local, and a scratch directory otherwise.
     #[default]
-    Here,
-    /// The folder that the cluster names for each host; where it names none, as for `Here`.
-    OfHost,
-    /// A fresh folder for each attempt.
-    Fresh,
-    /// A folder of the host.
-    Named(Pattern),
+    #[serde(rename = "here")]
+    Auto,
+    /// The host's configured `workdir`. Falls back to [`Self::Auto`] if the host has none.
+    #[serde(rename = "of_host")]
+    HostDefault,
+    /// A new scratch directory for each attempt.
+    #[serde(rename = "fresh")]
+    Scratch,
+    /// A specific directory on the host.
+    #[serde(rename = "named")]
+    Path(Template),
 }
 
 impl Workdir {
-    /// Text by which people ask for a fresh folder, as in GNU parallel.
-    pub const FRESH: &str = "...";
+    /// The `workdir` value that requests a scratch directory, as in GNU parallel.
+    pub const SCRATCH_KEYWORD: &str = "...";
 }
 
 impl Job {
-    /// True if its tasks declare files.
+    /// Returns `true` if the job declares any inputs, outputs or checkpoint.
     pub fn has_files(&self) -> bool {
-        !self.inputs.is_empty() || self.returns_files() || self.has_shared_inputs() || self.checkpoint.is_some()
+        !self.inputs.is_empty() || self.has_output_files() || self.has_shared_inputs() || self.checkpoint.is_some()
     }
 
-    /// True if files of its tasks are downloaded.
-    pub fn returns_files(&self) -> bool {
+    /// Returns `true` if files are downloaded from the job's tasks.
+    pub fn has_output_files(&self) -> bool {
         !self.outputs.is_empty() || self.sync.is_some()
     }
 
-    /// True if all its tasks get the same files from the batch's snapshot.
+    /// Returns `true` if all tasks receive a common set of files from the batch's snapshot.
     pub fn has_shared_inputs(&self) -> bool {
-        !self.base.is_empty() || self.sync.is_some()
+        !self.shared_inputs.is_empty() || self.sync.is_some()
     }
 
-    /// True if its tasks run a command, and not a kernel.
+    /// Returns `true` if the tasks run a command rather than a kernel.
     pub fn is_command(&self) -> bool {
-        matches!(self.run, Run::Command(_) | Run::Shell(_))
+        matches!(self.run, RunSpec::Command(_) | RunSpec::Shell(_))
     }
 }
 
-/// Returns a program and its arguments; none for a kernel.
-pub fn words_of(run: &Run, values: &[Vec<u8>], number: u64) -> Vec<Word> {
+/// Expands a task's command into the program and its arguments. Returns an empty list for a kernel.
+pub fn expand_command(run: &RunSpec, values: &[Vec<u8>], task_number: u64) -> Vec<CommandArg> {
     match run {
-        Run::Command(words) => words.iter().flat_map(|word| word.words(values, number)).collect(),
-        Run::Shell(line) => vec![Word::from(&b"/bin/sh"[..]), Word::from(&b"-c"[..]), line.word(values, number)],
-        Run::Kernel(_) | Run::Kernels { .. } => Vec::new(),
+        RunSpec::Command(args) => args.iter().flat_map(|arg| arg.expand_args(values, task_number)).collect(),
+        RunSpec::Shell(script) => {
+            vec![CommandArg::from(&b"/bin/sh"[..]), CommandArg::from(&b"-c"[..]), script.expand(values, task_number)]
+        }
+        RunSpec::Kernel(_) | RunSpec::KernelPerTask { .. } => Vec::new(),
     }
 }
 
-/// Returns the order of the tasks of these jobs. Each comes with the number of its tasks that `each` treats as one.
+/// Builds the task order of `jobs`.
+///
+/// Each job is paired with its group size: the number of tasks that a per-task dependency treats as one unit.
 pub fn task_order<'j>(jobs: impl Iterator<Item = (&'j Job, u32)>) -> TaskOrder {
-    TaskOrder::new(jobs.map(|(job, group)| JobNode {
-        after: job.after.clone(),
-        group: group.max(1),
+    TaskOrder::new(jobs.map(|(job, group_size)| JobNode {
+        dependencies: job.dependencies.clone(),
+        group_size: group_size.max(1),
         is_service: job.service.is_some(),
         has_inputs: job.has_shared_inputs() || !job.inputs.is_empty(),
     }))

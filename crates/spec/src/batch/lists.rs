@@ -1,101 +1,111 @@
-//! Lists and tables that values are read from while a batch runs.
+//! Lists and tables from which a job's values are read while the batch runs.
 
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 use titan_config::as_text;
-use titan_config::pattern::packing::Packing;
-use titan_config::values::combine::{Reading, Tasks};
-use titan_config::values::split::Splitting;
+use titan_config::templates::packing::PackingLimits;
+use titan_config::values::combine::{TaskInputs, ValueReadOptions};
+use titan_config::values::split::SplitRules;
 
-/// Maximum number of combinations that are packed ahead, in order to count the tasks.
+/// Maximum number of value combinations that are packed up front in order to count the resulting tasks.
 const MAX_COUNTED_VALUES: u64 = 1_000_000;
 
-/// Sources of values, and the rules for making tasks of them.
+/// The sources of a job's values, and the options for turning them into tasks.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Lists {
-    /// The sources, in order.
-    pub sources: Vec<Source>,
-    /// Rule that makes values of their text.
-    pub reading: Reading,
-    /// Seed of the random order in which tasks run. None: they run in the order of the values.
-    pub shuffle: Option<u64>,
-    /// Set for a batch that titan 0.1.0 began, whose values stay the same when it is resumed.
+pub struct ValueLists {
+    pub sources: Vec<ListSource>,
+    /// How the text of a source is parsed into values.
+    #[serde(rename = "reading")]
+    pub read_options: ValueReadOptions,
+    /// If set, tasks run in a random order derived from this seed. Otherwise, they run in input order.
+    #[serde(rename = "shuffle")]
+    pub shuffle_seed: Option<u64>,
+    /// Set for batches started by Titan 0.1.0, so that resuming them yields the same values.
     #[serde(default)]
-    pub earlier: Option<Earlier>,
-    /// If set, the only source is split into chunks, and a task's values are the position of its chunk.
+    #[serde(rename = "earlier")]
+    pub legacy_options: Option<LegacyListOptions>,
+    /// If set, the single source is split into chunks, and a task's values hold the position of its chunk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub splitting: Option<Splitting>,
+    #[serde(rename = "splitting")]
+    pub split_rules: Option<SplitRules>,
     /// If set, each task gets as many values as fit on its command line.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub packing: Option<Packing>,
-    /// The column names in the headers of the sources. Added values must have the same.
+    pub packing: Option<PackingLimits>,
+    /// The column names from the sources' headers. Values that are added later must have the same columns.
     #[serde(default, skip_serializing_if = "Vec::is_empty", with = "as_text")]
-    pub names: Vec<Vec<u8>>,
+    #[serde(rename = "names")]
+    pub column_names: Vec<Vec<u8>>,
 }
 
-/// Rules of titan 0.1.0: a byte-order mark is a part of the first value, and values are cut last.
+/// Reproduces how Titan 0.1.0 read lists.
+///
+/// That version kept a byte order mark as part of the first value, and split values into columns only after combining
+/// the sources.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Earlier {
-    /// Text between two columns.
+pub struct LegacyListOptions {
+    /// The column separator.
     #[serde(with = "as_text")]
     pub separator: Option<Vec<u8>>,
 }
 
-/// A source of values.
+/// One source of values.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Source {
-    pub kind: SourceKind,
-    /// True if the source is taken in step with the one before, not multiplied by it.
+pub struct ListSource {
+    pub kind: ListSourceKind,
+    /// Whether this source is zipped with the previous one, instead of forming a Cartesian product with it.
     pub is_linked: bool,
 }
 
-/// The kinds of sources.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum SourceKind {
-    /// These values.
+pub enum ListSourceKind {
+    /// Literal values.
     Values(#[serde(with = "as_text")] Vec<Vec<u8>>),
     /// The lines of a file.
     File(#[serde(with = "as_text")] PathBuf),
-    /// The lines of a pipe that was read to its end before the batch began.
+    /// The lines of a pipe that was read to EOF before the batch started.
     Text {
-        /// Name of the pipe, for people.
+        /// Display name of the pipe.
         name: String,
         #[serde(with = "as_text")]
         text: Vec<u8>,
     },
-    /// The lines of a pipe that is read while the batch runs, and kept in the batch's directory.
+    /// The lines of a pipe that is read while the batch runs, and saved in the batch directory.
     Pipe {
-        /// Name of the pipe, for people.
+        /// Display name of the pipe.
         name: String,
     },
 }
 
-impl Lists {
-    /// Returns the name of the pipe that all values come from, if they come from one.
-    pub fn pipe(&self) -> Option<&str> {
+impl ValueLists {
+    /// Returns the name of the pipe that is read while the batch runs, if any.
+    pub fn pipe_name(&self) -> Option<&str> {
         self.sources.iter().find_map(|source| match &source.kind {
-            SourceKind::Pipe { name } => Some(&name[..]),
+            ListSourceKind::Pipe { name } => Some(&name[..]),
             _ => None,
         })
     }
 
-    /// True if values are read as tasks are needed, so that nobody knows before how many there are.
-    pub fn is_read_slowly(&self) -> bool {
-        let is_read = |source: &Source| !matches!(source.kind, SourceKind::Values(_));
-        self.shuffle.is_none() && self.sources.len() == 1 && self.sources.iter().any(is_read)
+    /// Returns `true` if values are read on demand, so that the task count is not known in advance.
+    pub fn is_streamed(&self) -> bool {
+        let needs_reading = |source: &ListSource| !matches!(source.kind, ListSourceKind::Values(_));
+        self.shuffle_seed.is_none() && self.sources.len() == 1 && self.sources.iter().any(needs_reading)
     }
 
-    /// Applies the packing, if there is one.
-    pub fn packed(&self, tasks: Tasks) -> Tasks {
+    /// Packs multiple values into each task, if packing is enabled.
+    pub fn apply_packing(&self, tasks: TaskInputs) -> TaskInputs {
         let Some(packing) = &self.packing else { return tasks };
         let values = packing.pack(tasks.values);
-        // Values that are known are in memory already, so their tasks can be counted.
-        if self.is_read_slowly() || tasks.total.is_none_or(|total| total > MAX_COUNTED_VALUES) {
-            return Tasks { total: None, values, ..tasks };
+        // Unless they are streamed, the values are already in memory and can be packed eagerly to count the tasks.
+        if self.is_streamed() || tasks.task_count.is_none_or(|total| total > MAX_COUNTED_VALUES) {
+            return TaskInputs { task_count: None, values, ..tasks };
         }
-        let all: Vec<_> = values.collect();
-        Tasks { total: Some(all.len() as u64), values: Box::new(all.into_iter()), ..tasks }
+        let packed_values: Vec<_> = values.collect();
+        TaskInputs {
+            task_count: Some(packed_values.len() as u64),
+            values: Box::new(packed_values.into_iter()),
+            ..tasks
+        }
     }
 }

@@ -1,23 +1,27 @@
-//! A batch as a value: it says all that is to be done, and can be stored, sent and run anywhere.
+//! The self-contained description of a batch, which can be stored, sent to another host and run there.
+//!
+//! These types are stored as JSON, and task identities are hashed from them, so their serialized names must not change.
 //!
 //! # Layout
-//! - this file: the batch and its rules; [`printing`]: how its output is printed and kept.
-//! - [`choice`]: how its hosts were chosen.
-//! - [`service`]: jobs that run as long as others need them; [`change`]: what differs in them when their file is read again.
-//! - [`job`]: what the tasks of a job run, with which files, and what they need; [`builder`]: validates a job.
-//! - [`packing`]: adapts a job to many values per task.
-//! - [`mod@array`]: values that are computed from a task's number.
-//! - [`lists`]: values that are read while the batch runs.
+//! - [`job`]: a job's command, files and resource request.
+//! - [`builder`]: job defaults and validation.
+//! - [`service`]: settings of long-running services.
+//! - [`update`]: updates to the services of a running batch.
+//! - [`mod@array`]: values that are computed from a task's index.
+//! - [`lists`]: values that are read from lists while the batch runs.
+//! - [`packing`]: passing multiple values to one task.
+//! - [`output`]: how task output is printed and saved.
+//! - [`host_request`]: the options that selected the batch's hosts.
 
 pub(crate) mod array;
 pub mod builder;
-pub mod change;
-pub mod choice;
+pub mod host_request;
 pub mod job;
 pub mod lists;
+pub mod output;
 pub mod packing;
-pub mod printing;
 pub mod service;
+pub mod update;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -25,89 +29,95 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use titan_config::as_text;
 use titan_config::cluster::{Cluster, Scheduler};
-use titan_manager::policy::PolicyKind;
-use titan_manager::{Halt, LoadLimit};
+use titan_manager::policy::PlacementPolicy;
+use titan_manager::{HaltPolicy, LoadLimit};
 use titan_proto::files::BlobId;
 
-pub use array::{Array, Set, Span};
-pub use builder::{FrontEnd, Gpus, JobBuilder};
-pub use choice::{Choice, Origin};
-pub use job::{Checkpoint, InputSpec, Job, ProjectSync, Run, Stdin, Values, Workdir};
-pub use lists::{Lists, Source, SourceKind};
-pub use printing::{Printing, ProgressMode};
-pub use service::Service;
+pub use array::{AxisValues, InterpolatedRange, TaskArray};
+pub use builder::{FrontEnd, GpuAmount, JobBuilder};
+pub use host_request::{ClusterFileOrigin, StoredHostRequest};
+pub use job::{Checkpoint, InputSpec, Job, JobValues, ProjectSync, RunSpec, StdinSpec, Workdir};
+pub use lists::{ListSource, ListSourceKind, ValueLists};
+pub use output::{OutputSettings, ProgressMode};
+pub use service::ServiceSettings;
 
-/// Default time that tasks have to stop after SIGTERM, before they get SIGKILL.
-pub const KILL_AFTER: Duration = Duration::from_secs(5);
+/// Default grace period between SIGTERM and SIGKILL when a task is stopped.
+pub const DEFAULT_KILL_AFTER: Duration = Duration::from_secs(5);
 
-/// All that a batch is.
+/// The complete specification of a batch.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Batch {
-    /// Name of the batch, for people.
+    /// Display name of the batch.
     pub name: String,
-    /// Way in which it was asked for.
-    pub kind: Kind,
-    /// Absolute path of the folder in which it was begun. What runs on this machine starts there.
+    pub kind: BatchKind,
+    /// Absolute path of the directory in which the batch was started. Local processes start in this directory.
     #[serde(with = "as_text")]
-    pub folder: PathBuf,
-    /// Absolute path of the folder that the files of tasks are relative to.
+    #[serde(rename = "folder")]
+    pub working_dir: PathBuf,
+    /// Absolute path of the directory that input and output paths are relative to.
     #[serde(with = "as_text")]
     pub root: PathBuf,
-    /// The hosts, and the settings for them.
+    /// The hosts and their settings.
     pub cluster: Cluster,
-    /// Description of where these hosts were found; None: nobody named any.
-    pub place: Option<String>,
-    /// Way in which these hosts were chosen; None: a program gave them.
-    pub choice: Option<Choice>,
-    /// Rules for this batch alone, over those of the cluster.
-    pub rules: Rules,
-    /// The jobs. Each comes after those that it waits for.
+    /// A one-line description of where the hosts came from. `None` if the user specified no hosts.
+    #[serde(rename = "place")]
+    pub host_summary: Option<String>,
+    /// The options that selected the hosts. `None` if they were supplied through the library API.
+    #[serde(rename = "choice")]
+    pub host_request: Option<StoredHostRequest>,
+    /// Per-batch settings, which override those of the cluster.
+    #[serde(rename = "rules")]
+    pub settings: BatchSettings,
+    /// The jobs, in topological order.
     pub jobs: Vec<Job>,
-    /// Rules for printing and keeping output, where a person reads it.
-    pub printing: Printing,
+    /// How the CLI prints and saves task output.
+    #[serde(rename = "printing")]
+    pub output: OutputSettings,
 }
 
-/// Way in which a batch was asked for. It decides how people know its tasks.
+/// How a batch was submitted, which determines how its tasks are labeled in messages.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Kind {
-    /// A kernel, whose outputs all tasks make together.
+pub enum BatchKind {
+    /// A single kernel run, whose tasks contribute to the same outputs.
     Kernel,
-    /// One command for many values.
+    /// One command, run for many values.
     #[default]
     Command,
-    /// The jobs of a file.
-    File(FileMark),
+    /// The jobs of a batch file.
+    File(BatchFileInfo),
 }
 
-/// The file that a batch was made of.
+/// Identifies the batch file that a batch was created from.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FileMark {
+pub struct BatchFileInfo {
     /// The absolute path.
     #[serde(with = "as_text")]
     pub path: PathBuf,
-    /// The path as it was typed.
+    /// The path as the user typed it.
     #[serde(with = "as_text")]
-    pub shown: PathBuf,
-    /// Hash of the text, as it was when the batch began.
-    pub text: BlobId,
+    #[serde(rename = "shown")]
+    pub display_path: PathBuf,
+    /// Hash of the file's contents when the batch started.
+    #[serde(rename = "text")]
+    pub content_hash: BlobId,
 }
 
-/// Rules of one batch. What isn't set is as the cluster has it.
+/// Scheduling settings of one batch. Unset fields fall back to the cluster's settings.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Rules {
-    /// Rule for ending the batch early.
-    pub halt: Option<Halt>,
-    /// Least time between two starts.
+pub struct BatchSettings {
+    /// When to stop the batch early.
+    pub halt: Option<HaltPolicy>,
+    /// Minimum delay between two task starts.
     pub start_delay: Duration,
-    /// Load of a host above which it gets no new tasks.
+    /// A host whose load exceeds this limit receives no new tasks.
     pub max_load: Option<LoadLimit>,
-    /// Free memory of a host below which it gets no new tasks, in bytes.
+    /// A host with less free memory than this receives no new tasks.
     pub min_free_memory_bytes: Option<u64>,
-    /// Time that tasks have to stop after SIGTERM, before they get SIGKILL.
+    /// Grace period between SIGTERM and SIGKILL when a task is stopped.
     pub kill_after: Duration,
-    pub policy: Option<PolicyKind>,
+    pub policy: Option<PlacementPolicy>,
     pub heartbeat: Option<Duration>,
     pub unhealthy_after: Option<Duration>,
     pub lease: Option<Duration>,
@@ -116,18 +126,19 @@ pub struct Rules {
     pub retries: Option<u32>,
     pub retry_wait: Option<Duration>,
     pub speculates: Option<bool>,
-    /// True if results of earlier batches of the same file are kept, as far as they are still the same.
-    pub reuses: bool,
+    /// Whether to reuse the results of unchanged tasks from earlier runs of the same batch file.
+    #[serde(rename = "reuses")]
+    pub reuse_results: bool,
 }
 
-impl Default for Rules {
+impl Default for BatchSettings {
     fn default() -> Self {
         Self {
             halt: None,
             start_delay: Duration::ZERO,
             max_load: None,
             min_free_memory_bytes: None,
-            kill_after: KILL_AFTER,
+            kill_after: DEFAULT_KILL_AFTER,
             policy: None,
             heartbeat: None,
             unhealthy_after: None,
@@ -137,14 +148,14 @@ impl Default for Rules {
             retries: None,
             retry_wait: None,
             speculates: None,
-            reuses: false,
+            reuse_results: false,
         }
     }
 }
 
-impl Rules {
-    /// Returns the settings of a cluster with these rules over them.
-    pub fn over(&self, scheduler: &Scheduler) -> Scheduler {
+impl BatchSettings {
+    /// Returns the cluster's scheduler settings with this batch's overrides applied.
+    pub fn apply_to(&self, scheduler: &Scheduler) -> Scheduler {
         Scheduler {
             policy: self.policy.unwrap_or(scheduler.policy),
             heartbeat: self.heartbeat.unwrap_or(scheduler.heartbeat),

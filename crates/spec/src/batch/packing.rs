@@ -1,18 +1,18 @@
-//! `-X`, `-m` and `--xargs`: how several values are placed in a command, and how many fit.
+//! Passing multiple values to one task (`-X`, `-m` and `--xargs`): how the values are substituted, and how many fit.
 
 use titan_config::Diagnostic;
-use titan_config::pattern::packing::Packing;
-use titan_config::pattern::{Pattern, Which};
+use titan_config::templates::packing::PackingLimits;
+use titan_config::templates::{Template, ValueSelector};
 
-use super::{InputSpec, Job, Run};
+use super::{InputSpec, Job, RunSpec};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PackMode {
     /// `--xargs`: each task gets as many values as fit.
     Fill,
-    /// `-m`: also divides the last values among the slots.
+    /// `-m`: like `Fill`, but the final group of values is spread evenly across the slots.
     Spread,
-    /// `-X`: also repeats the text around a placeholder for each value.
+    /// `-X`: like `Spread`, but the text around a placeholder is repeated for each value.
     Repeat,
 }
 
@@ -34,8 +34,10 @@ impl Diagnostic for PackError {
 }
 
 impl Job {
-    /// Adapts the command to taking many values. Returns the limits for them on a command line of `max_bytes`.
-    pub fn pack(&mut self, mode: PackMode, max_bytes: usize, slots: usize) -> Result<Packing, PackError> {
+    /// Rewrites the job's templates to accept multiple values per task.
+    ///
+    /// Returns the limits that keep each command line within `max_bytes`.
+    pub fn pack(&mut self, mode: PackMode, max_bytes: usize, slots: usize) -> Result<PackingLimits, PackError> {
         // Each value has its own input and output files.
         let inputs = self
             .inputs
@@ -43,30 +45,33 @@ impl Job {
             .filter_map(|input| if let InputSpec::Path(path) = input { Some(path) } else { None });
         inputs
             .chain(&mut self.outputs)
-            .filter(|path| !path.has_position())
-            .for_each(|path| path.replace_all_with(Which::Repeated));
-        if mode == PackMode::Repeat && matches!(&self.run, Run::Shell(line) if !line.has_only_whole_words()) {
+            .filter(|path| !path.has_positional_placeholder())
+            .for_each(|path| path.set_multi_value_selector(ValueSelector::Repeated));
+        if mode == PackMode::Repeat
+            && matches!(&self.run, RunSpec::Shell(script) if !script.has_only_standalone_placeholders())
+        {
             return Err(PackError::ContextInScript);
         }
-        let patterns = self.run.patterns();
-        if patterns.iter().any(Pattern::has_position) {
+        let templates = self.run.templates();
+        if templates.iter().any(Template::has_positional_placeholder) {
             return Err(PackError::NumberedPlaceholder);
         }
-        let repeats_context = mode == PackMode::Repeat && matches!(self.run, Run::Command(_));
-        let repeats = |pattern: &&Pattern| repeats_context && pattern.value_count() > 0;
-        let text_bytes = |pattern: &Pattern| pattern.text(&[], 1).len();
-        let fixed_bytes: usize = patterns.iter().filter(|it| !repeats(it)).map(|it| text_bytes(it) + 1).sum();
-        let packing = Packing {
+        let repeats_context = mode == PackMode::Repeat && matches!(self.run, RunSpec::Command(_));
+        let is_repeated = |template: &&Template| repeats_context && template.value_placeholder_count() > 0;
+        let text_bytes = |template: &Template| template.expand_text(&[], 1).len();
+        let fixed_bytes: usize =
+            templates.iter().filter(|template| !is_repeated(template)).map(|template| text_bytes(template) + 1).sum();
+        let limits = PackingLimits {
             max_bytes: max_bytes.saturating_sub(fixed_bytes),
             max_rows: None,
-            copies: patterns.iter().map(Pattern::value_count).sum::<usize>().max(1),
-            context_bytes: patterns.iter().filter(repeats).map(text_bytes).sum(),
-            spread: if mode == PackMode::Fill { 1 } else { slots },
+            placeholder_count: templates.iter().map(Template::value_placeholder_count).sum::<usize>().max(1),
+            context_bytes: templates.iter().filter(is_repeated).map(text_bytes).sum(),
+            final_group_tasks: if mode == PackMode::Fill { 1 } else { slots },
         };
-        if let Run::Command(words) = &mut self.run {
-            let which = if repeats_context { Which::Repeated } else { Which::Separate };
-            words.iter_mut().for_each(|word| word.replace_all_with(which));
+        if let RunSpec::Command(args) = &mut self.run {
+            let selector = if repeats_context { ValueSelector::Repeated } else { ValueSelector::Separate };
+            args.iter_mut().for_each(|arg| arg.set_multi_value_selector(selector));
         }
-        Ok(packing)
+        Ok(limits)
     }
 }

@@ -1,100 +1,112 @@
-//! Services: jobs whose tasks, their replicas, run as long as others need them.
+//! Services: jobs whose tasks, called replicas, run for as long as other jobs need them.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use titan_proto::service::{self, Port};
+use titan_proto::service::{self, ServicePort};
 
-use super::job::{Run, words_of};
+use super::job::{RunSpec, expand_command};
 
-/// Rules for a service.
+/// The service-specific settings of a job.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Service {
+pub struct ServiceSettings {
     /// Ports that each replica listens on.
-    pub ports: Vec<Port>,
-    /// Number of replicas that have to be ready for those who need it.
-    pub enough: u32,
-    /// Check that a replica passes when it is ready.
-    pub ready: Check,
-    /// Longest time until then.
-    pub ready_within: Duration,
-    /// Check that a ready replica has to pass again and again.
-    pub alive: Option<Alive>,
-    /// Signal that asks a replica to end.
+    pub ports: Vec<ServicePort>,
+    /// Number of replicas that must be ready before dependent tasks start.
+    #[serde(rename = "enough")]
+    pub min_ready: u32,
+    /// The probe that a replica must pass to be considered ready.
+    #[serde(rename = "ready")]
+    pub readiness_probe: ProbeSpec,
+    /// Maximum time for a replica to pass the readiness probe.
+    #[serde(rename = "ready_within")]
+    pub ready_timeout: Duration,
+    /// The probe that a replica must keep passing after it is ready.
+    #[serde(rename = "alive")]
+    pub liveness: Option<LivenessSpec>,
+    /// The signal that asks a replica to shut down.
     pub stop_signal: i32,
-    /// Time from that signal to SIGKILL.
-    pub stop_within: Duration,
-    /// True if it has what tasks put into it, and begins with nothing when it is started again.
+    /// Grace period between the stop signal and SIGKILL.
+    #[serde(rename = "stop_within")]
+    pub stop_timeout: Duration,
+    /// Whether tasks store data in the service that a restart would lose.
     #[serde(default)]
     pub is_stateful: bool,
 }
 
-/// Test of a running replica.
+/// A health check for a running replica.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Check {
-    /// The replica has started.
+pub enum ProbeSpec {
+    /// Passes as soon as the replica has started.
     #[default]
     Started,
-    /// The port of that name takes connections.
+    /// Passes if the port with this name accepts connections.
     Connect(String),
-    /// An HTTP server answers.
+    /// Passes if an HTTP request returns the expected status.
     Http {
-        /// Name of its port.
+        /// Name of the port to connect to.
         port: String,
-        /// Path that is asked for.
+        /// The request path.
         path: String,
-        /// Status that is right; 0: any from 200 to 399.
+        /// The expected status, or 0 to accept any from 200 to 399.
         status: u16,
     },
-    /// A command ends well.
-    Run(Run),
+    /// Passes if the command succeeds.
+    #[serde(rename = "run")]
+    Command(RunSpec),
 }
 
-/// Check that is repeated as long as a replica runs.
+/// A probe that runs periodically for as long as a replica is running.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Alive {
-    /// What is checked.
-    pub check: Check,
-    /// Time between two checks.
-    pub every: Duration,
-    /// Number of failures in a row after which the replica is ended.
-    pub tries: u32,
+pub struct LivenessSpec {
+    #[serde(rename = "check")]
+    pub probe: ProbeSpec,
+    #[serde(rename = "every")]
+    pub interval: Duration,
+    /// Number of consecutive failures after which the replica is stopped.
+    #[serde(rename = "tries")]
+    pub failure_threshold: u32,
 }
 
-impl Service {
-    /// Returns the service as agents know it. `is_shared`: other hosts have to reach it.
-    pub fn for_agents(&self, is_shared: bool) -> service::Service {
-        let alive = self.alive.as_ref().map(|Alive { check, every, tries }| service::Alive {
-            check: check.for_agents(),
-            every_ms: every.as_millis() as u64,
-            tries: *tries,
-        });
-        service::Service {
+impl ServiceSettings {
+    /// Converts the settings to the form that is sent to agents.
+    ///
+    /// `is_remotely_reachable` specifies whether other hosts must be able to connect to the service.
+    pub fn to_agent_config(&self, is_remotely_reachable: bool) -> service::ServiceConfig {
+        let liveness_probe =
+            self.liveness.as_ref().map(|LivenessSpec { probe, interval, failure_threshold }| service::LivenessProbe {
+                probe: probe.to_agent_probe(),
+                interval_ms: interval.as_millis() as u64,
+                failure_threshold: *failure_threshold,
+            });
+        service::ServiceConfig {
             ports: self.ports.clone(),
-            is_shared,
-            ready: self.ready.for_agents(),
-            ready_within_ms: self.ready_within.as_millis() as u64,
-            alive,
+            is_remotely_reachable,
+            readiness_probe: self.readiness_probe.to_agent_probe(),
+            ready_timeout_ms: self.ready_timeout.as_millis() as u64,
+            liveness_probe,
             stop_signal: self.stop_signal,
         }
     }
 }
 
-impl Check {
-    fn for_agents(&self) -> service::Check {
+impl ProbeSpec {
+    fn to_agent_probe(&self) -> service::ServiceProbe {
         match self {
-            Self::Started => service::Check::Started,
-            Self::Connect(port) => service::Check::Connect(port.clone()),
+            Self::Started => service::ServiceProbe::Started,
+            Self::Connect(port) => service::ServiceProbe::Connect(port.clone()),
             Self::Http { port, path, status } => {
-                service::Check::Http { port: port.clone(), path: path.clone(), status: *status }
+                service::ServiceProbe::Http { port: port.clone(), path: path.clone(), status: *status }
             }
-            Self::Run(run) => service::Check::Command(words_of(run, &[], 1)),
+            Self::Command(run) => service::ServiceProbe::Command(expand_command(run, &[], 1)),
         }
     }
 }
 
-/// Returns the names by which the fixed ports of a service are counted as resources.
-pub fn fixed_ports(service: &Service) -> impl Iterator<Item = String> {
+/// Returns a resource name for each fixed port of a service.
+///
+/// The scheduler counts fixed ports as host resources, so that two replicas on one host do not use the same port.
+pub fn fixed_port_resources(service: &ServiceSettings) -> impl Iterator<Item = String> {
     service.ports.iter().filter(|port| port.number > 0).map(|port| format!("port {}", port.number))
 }

@@ -1,28 +1,28 @@
-//! One `[[job]]` of a batch file: its own keys, and those that `[defaults]` may have too.
+//! Reads a `[[job]]` table of a batch file.
 
 use std::ops::Range;
 
 use titan_config::ValueError;
-use titan_config::pattern::Pattern;
-use titan_config::suggest::nearest;
+use titan_config::suggest::closest_match;
+use titan_config::templates::Template;
 use titan_config::text::shorten;
 use titan_config::toml_file::anchor::Anchor;
-use titan_config::toml_file::{Problems, Rules, Section, array_remedy};
-use titan_manager::{Dependency, Rerun};
+use titan_config::toml_file::{ErrorCollector, SectionReader, SectionSchema, array_hint};
+use titan_manager::{JobDependency, RerunPolicy};
 use titan_proto::id::JobId;
 use toml::Spanned;
 use toml::de::DeValue;
 
-use super::axis::{self, Axis, Sets};
-use super::names::Others;
-use super::settings::Settings;
-use super::template::{self, AxisNames};
-use super::{Entry, Places, run, split};
-use crate::batch::builder::{JobError, JobOption, JobProblem};
-use crate::batch::job::Variable;
-use crate::batch::{Array, FrontEnd, InputSpec, JobBuilder, Run, Stdin, Values, Workdir};
+use super::axis::{self, Axis, AxisLoader};
+use super::names::JobNameIndex;
+use super::settings::InheritableSettings;
+use super::template::{self, TemplateScope};
+use super::{JobEntry, JobSpans, run, split};
+use crate::batch::builder::{JobError, JobErrorKind, JobOption};
+use crate::batch::job::EnvVar;
+use crate::batch::{FrontEnd, InputSpec, JobBuilder, JobValues, RunSpec, StdinSpec, TaskArray, Workdir};
 
-const JOB: Rules = Rules {
+const JOB_SCHEMA: SectionSchema = SectionSchema {
     name: "[[job]]",
     keys: &[
         "name",
@@ -59,7 +59,7 @@ const JOB: Rules = Rules {
         "after",
     ],
     aliases: &[],
-    instead_of: &[
+    suggestions: &[
         ("script", "shell"),
         ("run", "shell"),
         ("cmd", "command"),
@@ -79,336 +79,354 @@ const JOB: Rules = Rules {
     ],
 };
 
-const INPUT: Rules =
-    Rules { name: "an input", keys: &["from", "to", "job"], aliases: &[], instead_of: &[("path", "from")] };
-const AFTER: Rules = Rules {
+const INPUT_SCHEMA: SectionSchema =
+    SectionSchema { name: "an input", keys: &["from", "to", "job"], aliases: &[], suggestions: &[("path", "from")] };
+const DEPENDENCY_SCHEMA: SectionSchema = SectionSchema {
     name: "an 'after' entry",
     keys: &["job", "each", "when"],
     aliases: &[],
-    instead_of: &[("name", "job"), ("on", "when")],
+    suggestions: &[("name", "job"), ("on", "when")],
 };
 
-/// Words for `when`, and whether they accept any end of the other job. `ended` is the old name of `finished`.
-const WHEN: [(&str, bool); 3] = [("completed", false), ("finished", true), ("ended", true)];
+/// The values of a dependency's `when` key, each with whether it allows the upstream job to fail. `ended` is the old
+/// name of `finished`.
+const WHEN_KEYWORDS: [(&str, bool); 3] = [("completed", false), ("finished", true), ("ended", true)];
 
-pub(super) struct Reader<'t, 'p, 'n> {
-    pub(super) section: Section<'t, 'p>,
-    pub(super) others: &'n Others,
+/// Reads the keys of one `[[job]]` or `[[service]]` table, and reports errors through its `section`.
+pub(super) struct JobReader<'t, 'p, 'n> {
+    pub(super) section: SectionReader<'t, 'p>,
+    pub(super) job_names: &'n JobNameIndex,
     pub(super) anchor: Anchor<'n>,
     pub(super) axes: Vec<Axis>,
-    /// Names of its ports, if this is a service.
-    pub(super) own: Option<Vec<String>>,
+    /// The names of the service's ports. `None` when reading a job.
+    pub(super) port_names: Option<Vec<String>>,
 }
 
-/// Reads the name of a job or a service. The message is for one that has none.
-pub(super) fn name(section: &mut Section<'_, '_>, missing: &str) -> String {
-    if !section.has("name") {
+/// Reads the `name` key of a job or service. Reports `missing_message` if the key is absent.
+pub(super) fn read_name(section: &mut SectionReader<'_, '_>, missing_message: &str) -> String {
+    if !section.has_key("name") {
         let span = section.span();
-        section.problems().add(span, missing, "add name = \"…\"");
+        section.errors().add(span, missing_message, "add name = \"…\"");
     }
     section.string("name").unwrap_or_default()
 }
 
-/// Reads a job. Problems are reported and make the job unsound, but what could be read of it is returned.
+/// Reads a job. Returns `None` if `value` is not a table.
+///
+/// After any other error, the readable parts of the job are still returned, in an entry that is marked invalid.
 pub(super) fn read<'t>(
     value: &'t Spanned<DeValue<'t>>,
-    others: &Others,
-    defaults: &Settings,
+    job_names: &JobNameIndex,
+    defaults: &InheritableSettings,
     anchor: Anchor<'_>,
-    sets: &mut Sets,
-    problems: &mut Problems,
-) -> Option<Entry> {
-    let before = problems.count();
-    let mut section = Section::open_value(&JOB, value, problems)?;
-    let name = name(&mut section, "job has no name");
-    let before_axes = section.problems().count();
-    let mut axes = axes(&mut section, anchor, sets);
+    axis_loader: &mut AxisLoader,
+    errors: &mut ErrorCollector,
+) -> Option<JobEntry> {
+    let initial_error_count = errors.count();
+    let mut section = SectionReader::open_value(&JOB_SCHEMA, value, errors)?;
+    let name = read_name(&mut section, "job has no name");
+    let error_count_before_axes = section.errors().count();
+    let mut axes = read_array(&mut section, anchor, axis_loader);
     let split = split::read(&mut section, &mut axes);
-    let has_axes = section.problems().count() == before_axes;
-    let link = section.boolean("link").unwrap_or(false);
-    let shared = defaults.clone().read(&mut section);
-    let mut reader = Reader { section, others, anchor, axes, own: None };
-    if link && has_axes {
-        reader.check_lengths();
+    let axes_are_valid = section.errors().count() == error_count_before_axes;
+    let is_linked = section.boolean("link").unwrap_or(false);
+    let settings = defaults.clone().with_overrides(&mut section);
+    let mut reader = JobReader { section, job_names, anchor, axes, port_names: None };
+    if is_linked && axes_are_valid {
+        reader.check_linked_lengths();
     }
-    let mut places = reader.places(&JOB);
-    let mut builder = shared.builder.clone();
+    let mut spans = reader.spans(&JOB_SCHEMA);
+    let mut builder = settings.builder.clone();
     let job = &mut builder.job;
     job.name = name;
-    job.rerun = reader.section.parsed("rerun", parse_rerun);
-    job.run = reader.run().unwrap_or_default();
-    job.inputs = reader.inputs();
-    job.outputs = reader.outputs();
+    job.rerun = reader.section.parse_with("rerun", parse_rerun);
+    job.run = reader.read_run_spec().unwrap_or_default();
+    job.inputs = reader.read_inputs();
+    job.outputs = reader.read_outputs();
     let stdin = reader.section.string("stdin");
-    job.stdin = match (stdin.and_then(|text| reader.parse_path(&text, places.of("stdin"))), split) {
-        (Some(file), Some((count, rules))) => Stdin::Part { file, count, rules },
-        (stdin, _) => stdin.map_or(Stdin::Nothing, Stdin::File),
+    job.stdin = match (stdin.and_then(|text| reader.parse_path(&text, spans.value_span("stdin"))), split) {
+        (Some(file), Some((count, rules))) => StdinSpec::FilePart { file, count, rules },
+        (stdin, _) => stdin.map_or(StdinSpec::Null, StdinSpec::File),
     };
-    job.env = reader.variables(&shared);
-    (job.after, places.after) = reader.after(&job.run, &job.env);
+    job.env = reader.read_env(&settings);
+    (job.dependencies, spans.dependencies) = reader.read_dependencies(&job.run, &job.env);
     builder.idempotent = reader.section.boolean("idempotent");
-    builder.workdir = reader.workdir(&shared);
-    reader.check_setup(&shared);
-    if let Some(text) = &shared.checkpoint {
-        builder.checkpoint = reader.parse(text, places.of("checkpoint"));
-        // An invalid path is no reason to report the interval too.
+    builder.workdir = reader.read_workdir(&settings);
+    reader.check_setup(&settings);
+    if let Some(text) = &settings.checkpoint {
+        builder.checkpoint = reader.parse_template(text, spans.value_span("checkpoint"));
+        // If the path is invalid, drop the interval too, to avoid a misleading error about an interval without a
+        // checkpoint.
         builder.checkpoint_interval.take_if(|_| builder.checkpoint.is_none());
     }
-    let axes = reader.axes.drain(..).map(|axis| axis.set).collect();
-    builder.job.values = Values::Array(Array { axes, is_linked: link, only: None });
-    let mut entry = reader.build(builder, places, before);
-    if entry.is_sound
-        && let Err(error) = run::read_named_files(&mut entry.job, anchor)
+    let axes = reader.axes.drain(..).map(|axis| axis.values).collect();
+    builder.job.values = JobValues::Array(TaskArray { axes, is_linked, selected_position: None });
+    let mut entry = reader.build(builder, spans, initial_error_count);
+    if entry.is_valid
+        && let Err(error) = run::inline_param_files(&mut entry.job, anchor)
     {
-        problems.add(entry.places.of("params"), error.to_string(), "");
-        entry.is_sound = false;
+        errors.add(entry.spans.value_span("params"), error.to_string(), "");
+        entry.is_valid = false;
     }
     Some(entry)
 }
 
-fn parse_rerun(text: &str) -> Result<Rerun, ValueError> {
+fn parse_rerun(text: &str) -> Result<RerunPolicy, ValueError> {
     match text {
-        "anytime" => Ok(Rerun::Anytime),
-        "lost" => Ok(Rerun::Lost),
+        "anytime" => Ok(RerunPolicy::Anytime),
+        "lost" => Ok(RerunPolicy::Lost),
         _ => Err(ValueError::new("unknown mode", "expected \"anytime\" or \"lost\"")),
     }
 }
 
-fn axes(section: &mut Section<'_, '_>, anchor: Anchor<'_>, sets: &mut Sets) -> Vec<Axis> {
+fn read_array(section: &mut SectionReader<'_, '_>, anchor: Anchor<'_>, axis_loader: &mut AxisLoader) -> Vec<Axis> {
     let Some(value) = section.value("array") else { return Vec::new() };
     match value.get_ref().as_table() {
-        Some(table) => axis::read_axes(table, anchor, sets, section.problems()),
+        Some(table) => axis::read_axes(table, anchor, axis_loader, section.errors()),
         None => {
-            section.refuse("array", "array must be a table", "for example array = { n = { range = [1, 9] } }");
+            section.reject_value("array", "array must be a table", "for example array = { n = { range = [1, 9] } }");
             Vec::new()
         }
     }
 }
 
-impl Reader<'_, '_, '_> {
-    /// Builds the job, and reports each error at its key. `before` is the number of problems before the job was read.
-    pub(super) fn build(mut self, builder: JobBuilder, places: Places, before: usize) -> Entry {
-        let (job, errors) = builder.build_partial(FrontEnd::BatchFile);
-        let mut is_sound = self.section.problems().count() == before;
-        for JobError { option, problem } in errors {
+impl JobReader<'_, '_, '_> {
+    /// Builds the job, and reports each error at the key that caused it.
+    ///
+    /// `initial_error_count` is the number of errors that had been reported before this job was read.
+    pub(super) fn build(mut self, builder: JobBuilder, spans: JobSpans, initial_error_count: usize) -> JobEntry {
+        let (job, build_errors) = builder.build_partial(FrontEnd::BatchFile);
+        let mut is_valid = self.section.errors().count() == initial_error_count;
+        for JobError { option, kind } in build_errors {
             let key = option.key();
             let span = self.section.value_span(key);
-            match problem {
-                // A default applies only to the jobs that can use it.
-                JobProblem::Requires(_) | JobProblem::NotForKernels if !self.section.has(key) => continue,
-                JobProblem::Requires(needed) => {
-                    let value = if needed == JobOption::Sync { " = true" } else { "" };
-                    self.note(span, format!("{key} has no effect without {}{value}", needed.key()), "");
+            match kind {
+                // The option came from `[defaults]`, which apply only to the jobs that can use them.
+                JobErrorKind::Requires(_) | JobErrorKind::NotForKernels if !self.section.has_key(key) => continue,
+                JobErrorKind::Requires(required_option) => {
+                    let value = if required_option == JobOption::Sync { " = true" } else { "" };
+                    self.report(span, format!("{key} has no effect without {}{value}", required_option.key()), "");
                 }
-                JobProblem::NotForKernels => {
-                    self.note(span, format!("a kernel job cannot have '{key}'"), "remove the key");
+                JobErrorKind::NotForKernels => {
+                    self.report(span, format!("a kernel job cannot have '{key}'"), "remove the key");
                 }
-                JobProblem::RerunIsSet => self.note(self.section.key_span(key), problem.to_string(), "remove one key"),
-                JobProblem::HasFiles => {
-                    let message = format!("'{}' cannot have both declared files and a workdir: {problem}", job.name);
+                JobErrorKind::ConflictsWithRerun => {
+                    self.report(self.section.key_span(key), kind.to_string(), "remove one key");
+                }
+                JobErrorKind::ConflictsWithFiles => {
+                    let message = format!("'{}' cannot have both declared files and a workdir: {kind}", job.name);
                     let hint = "remove workdir; alternatively, if all hosts share a file system, remove both inputs and outputs";
-                    self.note(span, message, hint);
-                    // The files of the job can still be checked.
+                    self.report(span, message, hint);
+                    // Leave the job valid, so that its files are still checked.
                     continue;
                 }
-                _ => self.note(span, problem.to_string(), ""),
+                _ => self.report(span, kind.to_string(), ""),
             }
-            is_sound = false;
+            is_valid = false;
         }
-        Entry { job, places, is_sound }
+        JobEntry { job, spans, is_valid }
     }
 
-    pub(super) fn places(&self, rules: &Rules) -> Places {
-        let items = |key: &str| {
+    pub(super) fn spans(&self, schema: &SectionSchema) -> JobSpans {
+        let item_spans = |key: &str| {
             let array = self.section.value(key).and_then(|value| value.get_ref().as_array());
             array.map(|items| items.iter().map(Spanned::span).collect()).unwrap_or_default()
         };
-        let given = rules.keys.iter().filter(|key| self.section.has(key));
-        Places {
+        let present_keys = schema.keys.iter().filter(|key| self.section.has_key(key));
+        JobSpans {
             job: self.section.span(),
-            keys: given.map(|key| (*key, self.section.value_span(key))).collect(),
-            inputs: items("inputs"),
-            outputs: items("outputs"),
-            after: Vec::new(),
+            values_by_key: present_keys.map(|key| (*key, self.section.value_span(key))).collect(),
+            inputs: item_spans("inputs"),
+            outputs: item_spans("outputs"),
+            dependencies: Vec::new(),
         }
     }
 
-    fn check_lengths(&mut self) {
+    fn check_linked_lengths(&mut self) {
         let counts: Vec<String> =
-            self.axes.iter().map(|axis| format!("{} has {}", axis.name, axis.set.count())).collect();
-        if self.axes.windows(2).any(|pair| pair[0].set.count() != pair[1].set.count()) {
+            self.axes.iter().map(|axis| format!("{} has {}", axis.name, axis.values.count())).collect();
+        if self.axes.windows(2).any(|pair| pair[0].values.count() != pair[1].values.count()) {
             let message = format!("linked axes must have the same length: {}", counts.join(", "));
-            self.section.refuse("array", message, "to run every combination of values, remove the 'link' key");
+            self.section.reject_value("array", message, "to run every combination of values, remove the 'link' key");
         }
     }
 
-    /// Parses a text with axes. Problems are reported at `place`.
-    pub(super) fn parse(&mut self, text: &str, place: Range<usize>) -> Option<Pattern> {
-        let parsed = template::parse(text, &self.axis_names());
-        parsed.map_err(|error| self.note(place, error.problem.to_string(), error.hint)).ok()
+    /// Parses a string that may contain placeholders. Errors are reported at `span`.
+    pub(super) fn parse_template(&mut self, text: &str, span: Range<usize>) -> Option<Template> {
+        let parsed = template::parse(text, &self.template_scope());
+        parsed.map_err(|error| self.report(span, error.problem.to_string(), error.hint)).ok()
     }
 
-    /// Parses a path on this machine, in which `~/` stands for the home.
-    fn parse_path(&mut self, text: &str, place: Range<usize>) -> Option<Pattern> {
+    /// Parses a local path template, expanding a leading `~/` to the home directory.
+    fn parse_path(&mut self, text: &str, span: Range<usize>) -> Option<Template> {
         match (text.strip_prefix("~/"), self.anchor.home) {
-            (Some(below), Some(home)) => {
+            (Some(relative), Some(home)) => {
                 let home = home.to_string_lossy().replace('{', "{{").replace('}', "}}");
-                self.parse(&format!("{home}/{below}"), place)
+                self.parse_template(&format!("{home}/{relative}"), span)
             }
-            _ => self.parse(text, place),
+            _ => self.parse_template(text, span),
         }
     }
 
-    pub(super) fn axis_names(&mut self) -> AxisNames<'_> {
-        let forgives = self.section.problems().was_accepted();
-        AxisNames {
-            names: self.axes.iter().map(|axis| axis.name.as_str()).collect(),
-            forgives,
-            services: Some(&self.others.services),
-            ports: self.own.as_deref(),
+    pub(super) fn template_scope(&mut self) -> TemplateScope<'_> {
+        let is_lenient = self.section.errors().is_lenient();
+        TemplateScope {
+            axes: self.axes.iter().map(|axis| axis.name.as_str()).collect(),
+            is_lenient,
+            services: Some(&self.job_names.service_ports),
+            ports: self.port_names.as_deref(),
         }
     }
 
-    /// Returns the environment variables of its tasks.
-    pub(super) fn variables(&mut self, shared: &Settings) -> Vec<Variable> {
-        let place = self.section.key_span("env");
-        let variable = |(name, text): (&String, &String)| {
-            Some(Variable { name: name.clone().into_bytes(), value: self.parse(text, place.clone())? })
+    /// Parses the job's environment variables, including those from `[defaults]`.
+    pub(super) fn read_env(&mut self, settings: &InheritableSettings) -> Vec<EnvVar> {
+        let span = self.section.key_span("env");
+        let parse_variable = |(name, text): (&String, &String)| {
+            Some(EnvVar { name: name.clone().into_bytes(), value: self.parse_template(text, span.clone())? })
         };
-        shared.env.iter().filter_map(variable).collect()
+        settings.env.iter().filter_map(parse_variable).collect()
     }
 
-    pub(super) fn workdir(&mut self, shared: &Settings) -> Option<Workdir> {
-        match shared.workdir.as_deref()? {
-            Workdir::FRESH => Some(Workdir::Fresh),
-            text => self.parse(text, self.section.key_span("workdir")).map(Workdir::Named),
+    pub(super) fn read_workdir(&mut self, settings: &InheritableSettings) -> Option<Workdir> {
+        match settings.workdir.as_deref()? {
+            Workdir::SCRATCH_KEYWORD => Some(Workdir::Scratch),
+            text => self.parse_template(text, self.section.key_span("workdir")).map(Workdir::Path),
         }
     }
 
-    /// Reports placeholders for services in the setup. It runs before anything is known of them and their ports.
-    pub(super) fn check_setup(&mut self, shared: &Settings) {
-        let setup = shared.builder.job.setup.as_deref().filter(|_| !self.others.services.is_empty());
+    /// Rejects service placeholders in the setup script, which runs before any service address or port is known.
+    pub(super) fn check_setup(&mut self, settings: &InheritableSettings) {
+        let setup = settings.builder.job.setup.as_deref().filter(|_| !self.job_names.service_ports.is_empty());
         let setup = String::from_utf8_lossy(setup.unwrap_or_default());
-        if let Some(text) = ["{service.", "{port.", "{address}"].into_iter().find(|text| setup.contains(text)) {
+        if let Some(placeholder) =
+            ["{service.", "{port.", "{address}"].into_iter().find(|placeholder| setup.contains(placeholder))
+        {
             let hint = "use this placeholder in the command or in the 'env' table";
-            self.note(self.section.key_span("setup"), format!("'{text}' is not available in setup"), hint);
+            self.report(self.section.key_span("setup"), format!("'{placeholder}' is not available in setup"), hint);
         }
     }
 
-    pub(super) fn note(&mut self, place: Range<usize>, message: impl Into<String>, hint: impl Into<String>) {
-        self.section.problems().add(place, message, hint);
+    pub(super) fn report(&mut self, span: Range<usize>, message: impl Into<String>, hint: impl Into<String>) {
+        self.section.errors().add(span, message, hint);
     }
 
-    pub(super) fn outputs(&mut self) -> Vec<Pattern> {
+    pub(super) fn read_outputs(&mut self) -> Vec<Template> {
         let Some(texts) = self.section.strings("outputs") else { return Vec::new() };
         texts.iter().filter_map(|text| self.parse_path(text.get_ref(), text.span())).collect()
     }
 
-    fn job_index(&mut self, name: &str, place: Range<usize>) -> Option<usize> {
-        let found = self.others.names.get(name).copied();
-        if found.is_none() {
-            // The search for a similar name takes time, so it is skipped if nobody will see the result.
-            let is_told = !self.section.problems().are_enough();
-            let near = is_told.then(|| nearest(name, self.others.names.keys().map(String::as_str))).flatten();
-            let remedy = near.map(|near| format!("did you mean '{near}'?")).unwrap_or_default();
-            self.note(place, format!("unknown job '{}'", shorten(name)), remedy);
+    fn job_index(&mut self, name: &str, span: Range<usize>) -> Option<usize> {
+        let index = self.job_names.indices.get(name).copied();
+        if index.is_none() {
+            // Searching for a similar name is slow, so skip it if the error will not be displayed.
+            let will_be_shown = !self.section.errors().is_full();
+            let suggestion =
+                will_be_shown.then(|| closest_match(name, self.job_names.indices.keys().map(String::as_str))).flatten();
+            let hint = suggestion.map(|suggestion| format!("did you mean '{suggestion}'?")).unwrap_or_default();
+            self.report(span, format!("unknown job '{}'", shorten(name)), hint);
         }
-        found
+        index
     }
 
-    pub(super) fn inputs(&mut self) -> Vec<InputSpec> {
+    pub(super) fn read_inputs(&mut self) -> Vec<InputSpec> {
         let Some(value) = self.section.value("inputs") else { return Vec::new() };
         let Some(items) = value.get_ref().as_array() else {
-            let remedy = array_remedy(value.get_ref(), &[',']).unwrap_or_else(|| "use [\"FILE\", …]".to_owned());
-            self.section.refuse("inputs", "inputs must be an array", remedy);
+            let hint = array_hint(value.get_ref(), &[',']).unwrap_or_else(|| "use [\"FILE\", …]".to_owned());
+            self.section.reject_value("inputs", "inputs must be an array", hint);
             return Vec::new();
         };
-        items.iter().filter_map(|item| self.input(item)).collect()
+        items.iter().filter_map(|item| self.read_input(item)).collect()
     }
 
-    fn input(&mut self, item: &Spanned<DeValue<'_>>) -> Option<InputSpec> {
+    fn read_input(&mut self, item: &Spanned<DeValue<'_>>) -> Option<InputSpec> {
         match item.get_ref() {
             DeValue::String(text) => self.parse_path(text, item.span()).map(InputSpec::Path),
             DeValue::Table(_) => {
-                let mut entry = Section::open_value(&INPUT, item, self.section.problems())?;
-                let from = entry.string("from");
-                let to = entry.string("to");
-                let job = entry.string("job");
+                let mut table = SectionReader::open_value(&INPUT_SCHEMA, item, self.section.errors())?;
+                let from = table.string("from");
+                let to = table.string("to");
+                let job = table.string("job");
                 match (from, to, job) {
-                    (None, None, Some(job)) if self.others.services.contains_key(&job) => {
+                    (None, None, Some(job)) if self.job_names.service_ports.contains_key(&job) => {
                         let hint =
                             "its outputs are downloaded when it stops, and it stops only after this job finishes";
-                        self.note(item.span(), format!("service '{job}' cannot be an input"), hint);
+                        self.report(item.span(), format!("service '{job}' cannot be an input"), hint);
                         None
                     }
                     (None, None, Some(job)) => {
-                        self.job_index(&job, item.span()).map(|job| InputSpec::OfJob(JobId(job as u32)))
+                        self.job_index(&job, item.span()).map(|job| InputSpec::JobOutputs(JobId(job as u32)))
                     }
                     (Some(from), Some(to), None) => {
                         let from = self.parse_path(&from, item.span());
-                        let to = self.parse(&to, item.span());
+                        let to = self.parse_template(&to, item.span());
                         Some(InputSpec::Mapped { from: from?, to: to? })
                     }
                     _ => {
-                        self.note(item.span(), "an input must be a path, { from = …, to = … } or { job = … }", "");
+                        self.report(item.span(), "an input must be a path, { from = …, to = … } or { job = … }", "");
                         None
                     }
                 }
             }
             _ => {
-                self.note(item.span(), "an input must be a path, { from = …, to = … } or { job = … }", "");
+                self.report(item.span(), "an input must be a path, { from = …, to = … } or { job = … }", "");
                 None
             }
         }
     }
 
-    /// Returns the jobs that this one waits for and the services that it needs, and where each is named.
-    pub(super) fn after(&mut self, run: &Run, env: &[Variable]) -> (Vec<Dependency>, Vec<Range<usize>>) {
-        let (mut after, mut places) = self.named_after();
-        // Whoever asks where a service is needs it.
-        for name in run.services().chain(env.iter().flat_map(|variable| variable.value.services())) {
-            let Some(job) = self.others.names.get(name).map(|job| JobId(*job as u32)) else { continue };
-            if !after.iter().any(|after| after.job == job) {
-                after.push(Dependency { job, each: false, any_end: false });
-                places.push(self.section.span());
+    /// Returns the job's dependencies, and the span that each one comes from.
+    pub(super) fn read_dependencies(
+        &mut self,
+        run: &RunSpec,
+        env: &[EnvVar],
+    ) -> (Vec<JobDependency>, Vec<Range<usize>>) {
+        let (mut dependencies, mut spans) = self.read_after();
+        // A placeholder that refers to a service implies a dependency on that service.
+        for name in run.service_names().chain(env.iter().flat_map(|variable| variable.value.service_names())) {
+            let Some(job) = self.job_names.indices.get(name).map(|job| JobId(*job as u32)) else { continue };
+            if !dependencies.iter().any(|dependency| dependency.job == job) {
+                dependencies.push(JobDependency { job, is_per_task: false, allows_failure: false });
+                spans.push(self.section.span());
             }
         }
-        (after, places)
+        (dependencies, spans)
     }
 
-    fn named_after(&mut self) -> (Vec<Dependency>, Vec<Range<usize>>) {
+    fn read_after(&mut self) -> (Vec<JobDependency>, Vec<Range<usize>>) {
         let Some(value) = self.section.value("after") else { return Default::default() };
         let Some(items) = value.get_ref().as_array() else {
-            let remedy = array_remedy(value.get_ref(), &[',', ' ']).unwrap_or_else(|| "use [\"JOB\"]".to_owned());
-            self.section.refuse("after", "after must be an array", remedy);
+            let hint = array_hint(value.get_ref(), &[',', ' ']).unwrap_or_else(|| "use [\"JOB\"]".to_owned());
+            self.section.reject_value("after", "after must be an array", hint);
             return Default::default();
         };
-        items.iter().filter_map(|item| Some((self.dependency(item)?, item.span()))).unzip()
+        items.iter().filter_map(|item| Some((self.read_dependency(item)?, item.span()))).unzip()
     }
 
-    fn dependency(&mut self, item: &Spanned<DeValue<'_>>) -> Option<Dependency> {
-        let place = item.span();
-        let (job, each, any_end) = match item.get_ref() {
+    fn read_dependency(&mut self, item: &Spanned<DeValue<'_>>) -> Option<JobDependency> {
+        let span = item.span();
+        let (job, is_per_task, allows_failure) = match item.get_ref() {
             DeValue::String(name) => (name.to_string(), false, false),
             _ => {
-                let mut entry = Section::open_value(&AFTER, item, self.section.problems())?;
-                let when = entry.parsed("when", |text| {
-                    let known = WHEN.iter().find(|(word, _)| *word == text).map(|(_, any_end)| *any_end);
-                    known.ok_or(ValueError::new("unknown condition", "expected \"completed\" or \"finished\""))
+                let mut table = SectionReader::open_value(&DEPENDENCY_SCHEMA, item, self.section.errors())?;
+                let when = table.parse_with("when", |text| {
+                    let entry = WHEN_KEYWORDS.iter().find(|(keyword, _)| *keyword == text);
+                    entry
+                        .map(|(_, allows_failure)| *allows_failure)
+                        .ok_or(ValueError::new("unknown condition", "expected \"completed\" or \"finished\""))
                 });
-                let Some(job) = entry.string("job") else {
-                    self.note(place, "a dependency must name a job", "use { job = \"…\" }");
+                let Some(job) = table.string("job") else {
+                    self.report(span, "a dependency must name a job", "use { job = \"…\" }");
                     return None;
                 };
-                (job, entry.boolean("each").unwrap_or(false), when.unwrap_or(false))
+                (job, table.boolean("each").unwrap_or(false), when.unwrap_or(false))
             }
         };
-        if (each || any_end) && self.others.services.contains_key(&job) {
+        if (is_per_task || allows_failure) && self.job_names.service_ports.contains_key(&job) {
             let message = format!("'{job}' is a service, so 'each' and 'when' do not apply");
-            self.note(place, message, format!("replace this entry with \"{job}\""));
+            self.report(span, message, format!("replace this entry with \"{job}\""));
             return None;
         }
-        let job = self.job_index(&job, place)?;
-        Some(Dependency { job: JobId(job as u32), each, any_end })
+        let job = self.job_index(&job, span)?;
+        Some(JobDependency { job: JobId(job as u32), is_per_task, allows_failure })
     }
 }

@@ -1,17 +1,24 @@
-//! The batch file of `titan batch`: it is read from TOML, and checked as far as possible without running it. All problems are reported at
-//! once, each with its place.
+//! Parsing and validation of the TOML batch files that `titan batch` runs.
+//!
+//! A file is checked as thoroughly as possible without running it. All errors are reported together, each with its
+//! source location.
 //!
 //! # Layout
-//! - this file: the content of a batch file.
-//! - [`axis`]: arrays and their values; [`split`]: an axis over the chunks of a file.
-//! - [`names`]: the names of all jobs.
-//! - [`only`]: selects one job or task.
-//! - [`template`]: `{axis}` in texts.
-//! - [`service`]: one `[[service]]`; [`job`]: one `[[job]]`; [`run`]: what it runs; [`settings`]: the keys that it has in common with `[defaults]`.
-//! - [`check`]: problems between jobs; [`waits`]: which job waits for which; [`requests`]: requests that no host can meet.
+//! - [`job`]: reads a `[[job]]` table.
+//! - [`service`]: reads a `[[service]]` table.
+//! - [`settings`]: the keys that jobs share with `[defaults]`.
+//! - [`run`]: the `command`, `shell` and `kernel` keys.
+//! - [`axis`]: the axes of a job's array.
+//! - [`split`]: the `split` key, which adds an axis over the chunks of a file.
+//! - [`template`]: placeholders such as `{axis}`.
+//! - [`names`]: the index of job and service names.
+//! - [`validate`]: checks that span multiple jobs.
+//! - [`dependency_graph`]: transitive dependency queries.
+//! - [`requests`]: detects resource requests that no host can satisfy.
+//! - [`only`]: selects a single job or task.
 
 mod axis;
-mod check;
+mod dependency_graph;
 mod job;
 mod names;
 pub mod only;
@@ -21,7 +28,7 @@ mod service;
 mod settings;
 mod split;
 mod template;
-mod waits;
+mod validate;
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -33,203 +40,214 @@ use titan_collections::SortedMap;
 use titan_config::cluster::Cluster;
 use titan_config::text::printable;
 use titan_config::toml_file::anchor::Anchor;
-use titan_config::toml_file::{ConfigError, Problems, Rules, Section, parse_long_document, read_long_text};
+use titan_config::toml_file::{
+    ConfigError, ErrorCollector, SectionReader, SectionSchema, parse_document_with_limit, read_text_with_limit,
+};
 use titan_proto::files::BlobId;
 use toml::Spanned;
 use toml::de::DeValue;
 
-use crate::batch::{Array, FileMark, Job, Values};
-use crate::hosts::KnownHost;
-use axis::Sets;
+use crate::batch::{BatchFileInfo, Job, JobValues, TaskArray};
+use crate::hosts::StaticHostInfo;
+use axis::AxisLoader;
 
-/// Most tasks of a job without `--yes`.
-pub(crate) const MAX_UNASKED_TASKS: u64 = 10_000_000;
+/// Maximum number of tasks in a job, unless the user passes `--yes`.
+pub(crate) const MAX_TASKS_WITHOUT_CONFIRMATION: u64 = 10_000_000;
 
-/// Longest batch file, in bytes: half a million jobs fit.
-const MOST_FILE_BYTES: u64 = 64 << 20;
+/// Maximum size of a batch file. This is enough for about half a million jobs.
+const MAX_FILE_BYTES: u64 = 64 << 20;
 
+/// A parsed and validated batch file.
 #[derive(Debug)]
 pub struct BatchFile {
     pub name: String,
-    /// The folder that all local paths are relative to.
-    pub base: PathBuf,
-    /// Jobs in the order in which they can be submitted: each after those that it waits for.
-    pub entries: Vec<Entry>,
-    /// Name and text of the file, for problems that are found later.
-    file: String,
+    /// The directory that all local paths are relative to.
+    pub base_dir: PathBuf,
+    /// The jobs in topological order, which is the order in which they can be submitted.
+    pub entries: Vec<JobEntry>,
+    /// The file's name and contents, retained for reporting errors that are found after parsing.
+    file_name: String,
     text: String,
 }
 
 impl BatchFile {
-    /// Returns the mark by which the file is known again, when it has been edited too.
-    /// It is at `path`, which was typed as `shown`.
-    pub fn mark(&self, path: &Path, shown: &Path) -> FileMark {
-        let text = BlobId(Sha256::digest(&self.text).into());
+    /// Returns the file's path and content hash, which identify the file later and reveal whether it was edited.
+    ///
+    /// `display_path` is `path` as the user typed it.
+    pub fn info(&self, path: &Path, display_path: &Path) -> BatchFileInfo {
+        let content_hash = BlobId(Sha256::digest(&self.text).into());
         let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-        FileMark { path, shown: shown.to_owned(), text }
+        BatchFileInfo { path, display_path: display_path.to_owned(), content_hash }
     }
 
-    /// Returns the file itself if there are no problems, and all problems otherwise.
-    pub fn unless_any(self, problems: Problems) -> Result<Self, ConfigError> {
-        let file = self.file.clone();
+    /// Returns `self` if `errors` is empty. Otherwise, returns a report of all errors, with excerpts from the file.
+    pub fn into_result(self, errors: ErrorCollector) -> Result<Self, ConfigError> {
+        let file_name = self.file_name.clone();
         let text = self.text.clone();
-        problems.unless_any(&file, &text, self)
+        errors.into_result(&file_name, &text, self)
     }
 }
 
-/// A job of a batch file, and where its parts stand.
+/// A job or service from a batch file, with its source locations.
 #[derive(Debug)]
-pub struct Entry {
+pub struct JobEntry {
     pub job: Job,
-    pub places: Places,
-    /// True if nothing is wrong with the job by itself.
-    is_sound: bool,
+    pub spans: JobSpans,
+    /// Whether the job's own table was read without errors.
+    is_valid: bool,
 }
 
-/// Positions of a job's parts in the text of the file, for problems that are found later.
+/// The byte ranges of a job's parts in the batch file, for reporting errors that are found after parsing.
 #[derive(Debug)]
-pub struct Places {
+pub struct JobSpans {
     job: Range<usize>,
-    /// Values of the job's keys.
-    keys: SortedMap<&'static str, Range<usize>>,
-    /// Items of these arrays.
+    /// The span of each key's value.
+    values_by_key: SortedMap<&'static str, Range<usize>>,
+    /// The spans of the elements of `Job::inputs`, `Job::outputs` and `Job::dependencies`, at matching indices.
     inputs: Vec<Range<usize>>,
     outputs: Vec<Range<usize>>,
-    after: Vec<Range<usize>>,
+    dependencies: Vec<Range<usize>>,
 }
 
-impl Places {
-    /// Returns the place of a key's value, or that of the job if the key is missing.
-    pub fn of(&self, key: &str) -> Range<usize> {
-        self.keys.get(key).unwrap_or(&self.job).clone()
+impl JobSpans {
+    /// Returns the span of the value of `key`, or the span of the job if the key is absent.
+    pub fn value_span(&self, key: &str) -> Range<usize> {
+        self.values_by_key.get(key).unwrap_or(&self.job).clone()
     }
 }
 
-impl Entry {
-    pub fn array(&self) -> &Array {
-        let Values::Array(array) = &self.job.values else { unreachable!("a file has only arrays") };
+impl JobEntry {
+    pub fn array(&self) -> &TaskArray {
+        let JobValues::Array(array) = &self.job.values else { unreachable!("every job in a batch file has an array") };
         array
     }
 
-    /// Returns the values and the number of the task with this index.
-    pub fn task(&self, index: u32) -> (Vec<Vec<u8>>, u64) {
+    /// Returns the values and the 1-based number of the task at `index`.
+    pub fn task_values(&self, index: u32) -> (Vec<Vec<u8>>, u64) {
         (self.array().values(index), u64::from(self.array().position(index)) + 1)
     }
 }
 
-/// Advice for a key that belongs to jobs.
-const FOR_ALL: &str = "move this key under [defaults] to apply it to all jobs";
+/// Hint for a job key that appears at the top level of the file.
+const MOVE_TO_DEFAULTS_HINT: &str = "move this key under [defaults] to apply it to all jobs";
 
-const FILE: Rules = Rules {
+const ROOT_SCHEMA: SectionSchema = SectionSchema {
     name: "a batch file",
     keys: &["name", "base", "defaults", "job", "service"],
     aliases: &[],
-    instead_of: &[
+    suggestions: &[
         ("jobs", "job"),
         ("default", "defaults"),
         ("task", "job"),
         ("tasks", "job"),
         ("services", "service"),
-        ("env", FOR_ALL),
-        ("cpus", FOR_ALL),
-        ("memory", FOR_ALL),
-        ("resources", FOR_ALL),
-        ("where", FOR_ALL),
-        ("timeout", FOR_ALL),
-        ("retries", FOR_ALL),
-        ("priority", FOR_ALL),
-        ("workdir", FOR_ALL),
-        ("setup", FOR_ALL),
+        ("env", MOVE_TO_DEFAULTS_HINT),
+        ("cpus", MOVE_TO_DEFAULTS_HINT),
+        ("memory", MOVE_TO_DEFAULTS_HINT),
+        ("resources", MOVE_TO_DEFAULTS_HINT),
+        ("where", MOVE_TO_DEFAULTS_HINT),
+        ("timeout", MOVE_TO_DEFAULTS_HINT),
+        ("retries", MOVE_TO_DEFAULTS_HINT),
+        ("priority", MOVE_TO_DEFAULTS_HINT),
+        ("workdir", MOVE_TO_DEFAULTS_HINT),
+        ("setup", MOVE_TO_DEFAULTS_HINT),
         ("host", "define hosts in a cluster file: titan batch --cluster cluster.toml"),
     ],
 };
 
-/// Facts from outside the file that it is checked against.
+/// External information that is needed to read and validate a batch file.
 #[derive(Debug, Clone, Default)]
-pub struct Surroundings {
-    /// True if more than ten million tasks are meant.
-    pub yes: bool,
-    /// Known properties of the hosts. If there are none, requests aren't checked.
-    pub hosts: Vec<KnownHost>,
-    /// The file as titan 0.1.0 has recorded it, for a batch that it has begun.
-    pub recorded: Option<RecordedFile>,
-    /// The user's home, for `~/`.
+pub struct BatchFileContext {
+    /// Whether the user passed `--yes` to allow jobs with more than [`MAX_TASKS_WITHOUT_CONFIRMATION`] tasks.
+    pub allows_large_jobs: bool,
+    /// The hosts to check resource requests against. If empty, requests are not checked.
+    pub hosts: Vec<StaticHostInfo>,
+    /// The saved copy of the file, when resuming a batch that was started by Titan 0.1.0.
+    pub legacy_file: Option<LegacyBatchFile>,
+    /// The user's home directory, for expanding `~/`.
     pub home: Option<PathBuf>,
 }
 
-impl Surroundings {
-    pub fn of(cluster: &Cluster) -> Self {
-        Self { hosts: KnownHost::all(cluster), home: dirs::home_dir(), ..Self::default() }
+impl BatchFileContext {
+    pub fn for_cluster(cluster: &Cluster) -> Self {
+        Self { hosts: StaticHostInfo::for_cluster(cluster), home: dirs::home_dir(), ..Self::default() }
     }
 }
 
-/// A batch file as titan 0.1.0 has recorded it.
+/// A batch file in the form that Titan 0.1.0 saved with each batch.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RecordedFile {
+pub struct LegacyBatchFile {
     pub path: Vec<u8>,
     pub text: String,
-    /// Sets that the file takes from elsewhere, in the order in which they are read.
-    pub(crate) sets: VecDeque<Vec<Vec<u8>>>,
+    /// The values of each `lines` or `glob` axis, in the order in which the axes are read.
+    #[serde(rename = "sets")]
+    pub(crate) external_axes: VecDeque<Vec<Vec<u8>>>,
 }
 
-/// Reads a batch file. The error tells all of its problems.
-pub fn read(path: &Path, surroundings: &Surroundings) -> Result<BatchFile, ConfigError> {
-    let file = path.display().to_string();
-    let text = match &surroundings.recorded {
-        Some(recorded) => recorded.text.clone(),
-        None => {
-            read_long_text(path, &file, MOST_FILE_BYTES, "pass a batch file, for example: titan batch nightly.toml")?
-        }
+/// Reads and validates the batch file at `path`. The error lists everything that is wrong with the file.
+pub fn read(path: &Path, context: &BatchFileContext) -> Result<BatchFile, ConfigError> {
+    let file_name = path.display().to_string();
+    let text = match &context.legacy_file {
+        Some(legacy_file) => legacy_file.text.clone(),
+        None => read_text_with_limit(
+            path,
+            &file_name,
+            MAX_FILE_BYTES,
+            "pass a batch file, for example: titan batch nightly.toml",
+        )?,
     };
-    parse(path, &file, &text, surroundings)
+    parse(path, &file_name, &text, context)
 }
 
-pub fn parse(path: &Path, file: &str, text: &str, surroundings: &Surroundings) -> Result<BatchFile, ConfigError> {
-    let document = parse_long_document(text, file, MOST_FILE_BYTES)?;
-    let mut problems = if surroundings.recorded.is_some() { Problems::of_accepted() } else { Problems::default() };
-    let mut top = Section::open(&FILE, &document, &mut problems);
-    let stem = || path.file_stem().map(|stem| stem.to_string_lossy().into_owned()).unwrap_or_default();
-    let name = top.string("name").unwrap_or_else(stem);
-    let folder = path.parent().unwrap_or(Path::new(""));
-    let home = surroundings.home.as_deref();
-    let base = Anchor { folder, home }.path(&top.path("base").unwrap_or_default());
-    let base = if base.as_os_str().is_empty() { PathBuf::from(".") } else { base };
-    if top.has("base") && !base.is_dir() {
-        top.refuse(
+/// Parses and validates `text` as the batch file at `path`. Errors refer to the file as `file_name`.
+pub fn parse(path: &Path, file_name: &str, text: &str, context: &BatchFileContext) -> Result<BatchFile, ConfigError> {
+    let document = parse_document_with_limit(text, file_name, MAX_FILE_BYTES)?;
+    let mut errors = if context.legacy_file.is_some() { ErrorCollector::lenient() } else { ErrorCollector::default() };
+    let mut root = SectionReader::open(&ROOT_SCHEMA, &document, &mut errors);
+    let file_stem = || path.file_stem().map(|stem| stem.to_string_lossy().into_owned()).unwrap_or_default();
+    let name = root.string("name").unwrap_or_else(file_stem);
+    let file_dir = path.parent().unwrap_or(Path::new(""));
+    let home = context.home.as_deref();
+    let base_dir = Anchor { base_dir: file_dir, home }.resolve(&root.path("base").unwrap_or_default());
+    let base_dir = if base_dir.as_os_str().is_empty() { PathBuf::from(".") } else { base_dir };
+    if root.has_key("base") && !base_dir.is_dir() {
+        root.reject_value(
             "base",
-            format!("base directory {} does not exist", printable(&base.to_string_lossy())),
+            format!("base directory {} does not exist", printable(&base_dir.to_string_lossy())),
             "create the directory first",
         );
     }
-    let defaults = top.value("defaults");
-    let jobs = tables(&mut top, "job");
-    let services = tables(&mut top, "service");
+    let defaults = root.value("defaults");
+    let jobs = read_table_array(&mut root, "job");
+    let services = read_table_array(&mut root, "service");
     if jobs.is_none() && services.is_none() {
-        problems.add(0..0, "the batch file defines no jobs", "add a [[job]] table");
+        errors.add(0..0, "the batch file defines no jobs", "add a [[job]] table");
     }
     let jobs = jobs.unwrap_or_default();
     let services = services.unwrap_or_default();
-    let others = names::Others::of(&services, &jobs, &mut problems);
-    let defaults =
-        defaults.and_then(|defaults| settings::Settings::of_defaults(defaults, &mut problems)).unwrap_or_default();
-    let mut sets = Sets::of(surroundings.recorded.as_ref());
-    let anchor = Anchor { folder: &base, home };
-    let services: Option<Vec<Entry>> =
-        services.iter().map(|service| service::read(service, &others, &defaults, anchor, &mut problems)).collect();
-    let read = |job| job::read(job, &others, &defaults, anchor, &mut sets, &mut problems);
-    let jobs: Option<Vec<Entry>> = jobs.iter().copied().map(read).collect();
+    let job_names = names::JobNameIndex::build(&services, &jobs, &mut errors);
+    let defaults = defaults
+        .and_then(|defaults| settings::InheritableSettings::read_defaults(defaults, &mut errors))
+        .unwrap_or_default();
+    let mut axis_loader = AxisLoader::new(context.legacy_file.as_ref());
+    let anchor = Anchor { base_dir: &base_dir, home };
+    let services: Option<Vec<JobEntry>> =
+        services.iter().map(|service| service::read(service, &job_names, &defaults, anchor, &mut errors)).collect();
+    let read_job = |job| job::read(job, &job_names, &defaults, anchor, &mut axis_loader, &mut errors);
+    let jobs: Option<Vec<JobEntry>> = jobs.iter().copied().map(read_job).collect();
     let entries = services.zip(jobs).map(|(services, jobs)| services.into_iter().chain(jobs).collect());
-    // Jobs refer to each other by position, so they can't be checked if one of them isn't a table.
-    let entries = entries.map_or_else(Vec::new, |entries| check::check(entries, anchor, surroundings, &mut problems));
-    BatchFile { name, base, entries, file: file.to_owned(), text: text.to_owned() }.unless_any(problems)
+    // Jobs refer to each other by index, so skip the cross-job checks if an entry is missing because it is not a table.
+    let entries =
+        entries.map_or_else(Vec::new, |entries| validate::validate_and_sort(entries, anchor, context, &mut errors));
+    BatchFile { name, base_dir, entries, file_name: file_name.to_owned(), text: text.to_owned() }.into_result(errors)
 }
 
-/// Returns the tables of an array such as `[[job]]`. None: there is no such key.
-fn tables<'t>(top: &mut Section<'t, '_>, key: &str) -> Option<Vec<&'t Spanned<DeValue<'t>>>> {
-    match top.value(key)?.get_ref() {
+/// Returns the elements of an array of tables such as `[[job]]`, or `None` if the key is absent.
+fn read_table_array<'t>(root: &mut SectionReader<'t, '_>, key: &str) -> Option<Vec<&'t Spanned<DeValue<'t>>>> {
+    match root.value(key)?.get_ref() {
         DeValue::Array(tables) if !tables.is_empty() => Some(tables.iter().collect()),
         _ => {
-            top.refuse(key, format!("{key} must be an array of tables"), format!("use [[{key}]]"));
+            root.reject_value(key, format!("{key} must be an array of tables"), format!("use [[{key}]]"));
             Some(Vec::new())
         }
     }

@@ -1,86 +1,88 @@
-//! The names of the jobs and services of a batch file.
+//! Collects and validates the names of the jobs and services in a batch file.
 
 use std::ops::Range;
 
 use titan_collections::SortedMap;
 use titan_config::text::shorten;
-use titan_config::toml_file::{Problem, Problems};
+use titan_config::toml_file::{ErrorCollector, SpannedError};
 use toml::Spanned;
 use toml::de::DeValue;
 
-use super::service::port_names;
+use super::service::peek_port_names;
 
-/// The jobs and services of a file, as far as others have to know them.
+/// The names of all jobs and services, collected up front so that references between them can be resolved in any order.
 #[derive(Debug, Default)]
-pub(super) struct Others {
-    /// Positions in the file, by name.
-    pub(super) names: SortedMap<String, usize>,
-    /// Names of the ports of each service.
-    pub(super) services: SortedMap<String, Vec<String>>,
+pub(super) struct JobNameIndex {
+    /// The index of each job and service, by name. Services come first.
+    pub(super) indices: SortedMap<String, usize>,
+    /// The port names of each service, by service name.
+    pub(super) service_ports: SortedMap<String, Vec<String>>,
 }
 
-impl Others {
-    /// False if the file has services alone.
+impl JobNameIndex {
+    /// Returns `false` if the file defines only services.
     pub(super) fn has_jobs(&self) -> bool {
-        self.names.len() > self.services.len()
+        self.indices.len() > self.service_ports.len()
     }
 
-    /// Collects the names of all services and jobs, and reports what is wrong with them.
-    pub(super) fn of(
+    /// Collects the names of all services and jobs, and reports invalid or duplicate names.
+    pub(super) fn build(
         services: &[&Spanned<DeValue<'_>>],
         jobs: &[&Spanned<DeValue<'_>>],
-        problems: &mut Problems,
+        errors: &mut ErrorCollector,
     ) -> Self {
-        let name = |service: &DeValue<'_>| Some(service.as_table()?.get("name")?.get_ref().as_str()?.to_owned());
-        let ports =
-            services.iter().filter_map(|service| Some((name(service.get_ref())?, port_names(service.get_ref()))));
-        let all: Vec<&Spanned<DeValue<'_>>> = services.iter().chain(jobs).copied().collect();
-        Self { services: ports.collect(), names: names(&all, services.len(), problems) }
+        let service_name =
+            |service: &DeValue<'_>| Some(service.as_table()?.get("name")?.get_ref().as_str()?.to_owned());
+        let ports = services
+            .iter()
+            .filter_map(|service| Some((service_name(service.get_ref())?, peek_port_names(service.get_ref()))));
+        let tables: Vec<&Spanned<DeValue<'_>>> = services.iter().chain(jobs).copied().collect();
+        Self { service_ports: ports.collect(), indices: index_by_name(&tables, services.len(), errors) }
     }
 }
 
-/// Returns the positions of jobs by their names. The first `services` of them are services.
-fn names(jobs: &[&Spanned<DeValue<'_>>], services: usize, problems: &mut Problems) -> SortedMap<String, usize> {
-    let mut names: SortedMap<String, (usize, Range<usize>)> = SortedMap::new();
-    // Services by the names of their variables.
-    let mut variables: SortedMap<String, (String, Range<usize>)> = SortedMap::new();
-    for (number, job) in jobs.iter().enumerate() {
-        let name = job.get_ref().as_table().and_then(|table| table.get("name"));
+/// Maps each name to the index of its table. The first `service_count` tables are services.
+fn index_by_name(
+    tables: &[&Spanned<DeValue<'_>>],
+    service_count: usize,
+    errors: &mut ErrorCollector,
+) -> SortedMap<String, usize> {
+    let mut definitions: SortedMap<String, (usize, Range<usize>)> = SortedMap::new();
+    // Service names become part of environment variable names, where `my-db` and `MY_DB` would collide.
+    let mut services_by_env_name: SortedMap<String, (String, Range<usize>)> = SortedMap::new();
+    for (index, table) in tables.iter().enumerate() {
+        let name = table.get_ref().as_table().and_then(|table| table.get("name"));
         let Some((name, span)) = name.and_then(|name| Some((name.get_ref().as_str()?.to_owned(), name.span()))) else {
             continue;
         };
-        let is_name = name.starts_with(|c: char| c.is_ascii_alphabetic())
+        let is_valid_name = name.starts_with(|c: char| c.is_ascii_alphabetic())
             && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_' || b == b'-');
-        if !is_name {
+        if !is_valid_name {
             let message = format!("'{}' is not a valid job name", shorten(&name));
-            problems.add(span.clone(), message, "use letters, digits, '_' and '-', starting with a letter");
+            errors.add(span.clone(), message, "use letters, digits, '_' and '-', starting with a letter");
         }
-        let variable = name.to_ascii_uppercase().replace('-', "_");
-        if number < services
-            && let (other, first) = variables.entry(variable).or_insert_with(|| (name.clone(), span.clone()))
-            && *other != name
+        let env_name = name.to_ascii_uppercase().replace('-', "_");
+        if index < service_count
+            && let (other_name, other_span) =
+                services_by_env_name.entry(env_name).or_insert_with(|| (name.clone(), span.clone()))
+            && *other_name != name
         {
             let message = format!(
                 "services '{}' and '{}' would use the same environment variable names",
-                shorten(other),
+                shorten(other_name),
                 shorten(&name)
             );
-            let related = Some((first.clone(), "the other service is defined"));
-            problems.add_related(Problem {
-                span: span.clone(),
-                message,
-                label: "choose another name".to_owned(),
-                related,
-            });
+            let related = Some((other_span.clone(), "the other service is defined"));
+            errors.push(SpannedError { span: span.clone(), message, hint: "choose another name".to_owned(), related });
         }
-        match names.entry(name) {
-            titan_collections::Entry::Vacant(free) => drop(free.insert((number, span))),
-            titan_collections::Entry::Occupied(taken) => {
-                let message = format!("duplicate job name '{}'", shorten(taken.key()));
-                let related = Some((taken.get().1.clone(), "first defined"));
-                problems.add_related(Problem { span, message, label: String::new(), related });
+        match definitions.entry(name) {
+            titan_collections::MapEntry::Vacant(slot) => drop(slot.insert((index, span))),
+            titan_collections::MapEntry::Occupied(existing) => {
+                let message = format!("duplicate job name '{}'", shorten(existing.key()));
+                let related = Some((existing.get().1.clone(), "first defined"));
+                errors.push(SpannedError { span, message, hint: String::new(), related });
             }
         }
     }
-    names.into_iter().map(|(name, (number, _))| (name, number)).collect()
+    definitions.into_iter().map(|(name, (index, _))| (name, index)).collect()
 }

@@ -5,10 +5,10 @@ use titan_config::Diagnostic;
 use titan_config::text::printable;
 use titan_proto::id::JobId;
 
-use super::{BatchFile, Entry};
+use super::{BatchFile, JobEntry};
 use crate::batch::job::task_order;
-use crate::batch::{InputSpec, Values};
-use crate::order::Extent;
+use crate::batch::{InputSpec, JobValues};
+use crate::order::DependencyScope;
 
 #[derive(Debug, thiserror::Error)]
 pub enum SelectError {
@@ -28,65 +28,74 @@ impl Diagnostic for SelectError {
     }
 }
 
-/// Keeps only the job, or the task of its array, that `--only` names, and the services that it needs. It waits for no other job, so its
-/// inputs have to be there.
-pub fn select(mut file: BatchFile, name: &str) -> Result<BatchFile, SelectError> {
-    let (name, number) = name.split_once(':').map_or((name, None), |(name, number)| (name, Some(number)));
-    let Some(place) = file.entries.iter().position(|entry| entry.job.name == name) else {
+/// Reduces `file` to the job or task that `selector` names (`JOB` or `JOB:N`), plus the services that the job needs.
+///
+/// Dependencies on other jobs are dropped, so the job's inputs must already exist.
+pub fn select(mut file: BatchFile, selector: &str) -> Result<BatchFile, SelectError> {
+    let (name, number) = selector.split_once(':').map_or((selector, None), |(name, number)| (name, Some(number)));
+    let Some(job_index) = file.entries.iter().position(|entry| entry.job.name == name) else {
         let names = file.entries.iter().map(|entry| entry.job.name.as_str());
-        let hint = match titan_config::suggest::nearest(name, names.clone()) {
-            Some(near) => format!("did you mean '{near}'?"),
+        let hint = match titan_config::suggest::closest_match(name, names.clone()) {
+            Some(suggestion) => format!("did you mean '{suggestion}'?"),
             None => format!("available jobs: {}", names.collect::<Vec<_>>().join(", ")),
         };
         return Err(SelectError::UnknownJob { job: printable(name), hint });
     };
-    // Outputs of other jobs are named one by one, since they have to be there.
-    let outputs_of = |other: &Entry| -> Vec<InputSpec> {
-        let of_task = |index: u32| {
-            let (values, number) = other.task(index);
-            other.job.outputs.iter().map(move |output| InputSpec::Path(output.fixed(&values, number)))
+    // The upstream jobs will not run, so their outputs become ordinary inputs that must exist on disk.
+    let outputs_as_inputs = |upstream: &JobEntry| -> Vec<InputSpec> {
+        let task_outputs = |index: u32| {
+            let (values, task_number) = upstream.task_values(index);
+            upstream
+                .job
+                .outputs
+                .iter()
+                .map(move |output| InputSpec::Path(output.expand_to_literal(&values, task_number)))
         };
-        (0..other.array().count() as u32).flat_map(of_task).collect()
+        (0..upstream.array().count() as u32).flat_map(task_outputs).collect()
     };
-    let job = &file.entries[place].job;
+    let job = &file.entries[job_index].job;
     let order = task_order(file.entries.iter().map(|entry| (&entry.job, 1)));
-    let given = order.ancestors(JobId(place as u32)).iter().filter(|(other, extent)| {
-        (job.sync.is_some() && **extent == Extent::All) || job.inputs.contains(&InputSpec::OfJob(**other))
+    let providers = order.ancestors(JobId(job_index as u32)).iter().filter(|(upstream, scope)| {
+        (job.sync.is_some() && **scope == DependencyScope::AllTasks)
+            || job.inputs.contains(&InputSpec::JobOutputs(**upstream))
     });
-    let named: Vec<InputSpec> = given.flat_map(|(other, _)| outputs_of(&file.entries[other.0 as usize])).collect();
-    let services = needed_services(&file.entries, place);
-    let mut entries: Vec<Option<Entry>> = std::mem::take(&mut file.entries).into_iter().map(Some).collect();
-    let mut take = |place: usize| entries[place].take().expect("each is there once");
-    let mut entry = take(place);
+    let explicit_inputs: Vec<InputSpec> =
+        providers.flat_map(|(upstream, _)| outputs_as_inputs(&file.entries[upstream.0 as usize])).collect();
+    let services = required_services(&file.entries, job_index);
+    let mut entries: Vec<Option<JobEntry>> = std::mem::take(&mut file.entries).into_iter().map(Some).collect();
+    let mut take_entry = |index: usize| entries[index].take().expect("each entry is taken at most once");
+    let mut entry = take_entry(job_index);
     if let Some(number) = number {
-        let count = entry.array().whole_count();
+        let count = entry.array().total_count();
         let index = number.parse::<u64>().ok().filter(|number| (1..=count).contains(number));
         let index = index.and_then(|number| u32::try_from(number - 1).ok());
         let index =
             index.ok_or_else(|| SelectError::UnknownTask { job: name.to_owned(), task: printable(number), count })?;
-        if let Values::Array(array) = &mut entry.job.values {
-            array.only = Some(index);
+        if let JobValues::Array(array) = &mut entry.job.values {
+            array.selected_position = Some(index);
         }
     }
-    entry.job.inputs.retain(|input| !matches!(input, InputSpec::OfJob(_)));
-    entry.job.inputs.extend(named);
-    file.entries = services.iter().copied().map(take).chain([entry]).collect();
+    entry.job.inputs.retain(|input| !matches!(input, InputSpec::JobOutputs(_)));
+    entry.job.inputs.extend(explicit_inputs);
+    file.entries = services.iter().copied().map(take_entry).chain([entry]).collect();
     for entry in &mut file.entries {
-        entry.job.after.retain_mut(|after| {
-            let place = services.iter().position(|service| *service == after.job.0 as usize);
-            place.map(|place| after.job = JobId(place as u32)).is_some()
+        entry.job.dependencies.retain_mut(|dependency| {
+            let new_index = services.iter().position(|service| *service == dependency.job.0 as usize);
+            new_index.map(|index| dependency.job = JobId(index as u32)).is_some()
         });
     }
     Ok(file)
 }
 
-/// Returns the positions of the services that a job needs, directly or through others, in order.
-fn needed_services(entries: &[Entry], job: usize) -> Vec<usize> {
-    let mut found = SortedSet::new();
-    let mut next = vec![job];
-    while let Some(at) = next.pop() {
-        let after = entries[at].job.after.iter().map(|after| after.job.0 as usize);
-        next.extend(after.filter(|other| entries[*other].job.service.is_some() && found.insert(*other)));
+/// Returns the indices of the services that a job depends on, directly or through other services, in ascending order.
+fn required_services(entries: &[JobEntry], job: usize) -> Vec<usize> {
+    let mut services = SortedSet::new();
+    let mut stack = vec![job];
+    while let Some(current) = stack.pop() {
+        let dependencies = entries[current].job.dependencies.iter().map(|dependency| dependency.job.0 as usize);
+        stack.extend(
+            dependencies.filter(|upstream| entries[*upstream].job.service.is_some() && services.insert(*upstream)),
+        );
     }
-    found.into_iter().collect()
+    services.into_iter().collect()
 }

@@ -1,71 +1,95 @@
-//! Compares the requests of tasks with what is known of hosts before they are contacted. A host may have what isn't known.
+//! Detects resource requests that no host can satisfy, before any host is contacted.
+//!
+//! Host properties that are not known yet are assumed to be sufficient.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use titan_config::toml_file::Problems;
+use titan_config::toml_file::ErrorCollector;
 use titan_config::units::human_size;
-use titan_manager::{Capacity, Request};
+use titan_manager::{ResourceRequest, WorkerCapacity};
 
-use super::Entry;
-use crate::hosts::KnownHost;
+use super::JobEntry;
+use crate::hosts::StaticHostInfo;
 
-/// Reports each key of a job that no host can meet, or that no host can meet all of them at once.
-pub(super) fn check(Entry { job, places, .. }: &Entry, hosts: &[KnownHost], problems: &mut Problems) {
+/// Reports an error if no host can satisfy the job's request.
+///
+/// Each requirement that no host meets is reported at its own key. If only their combination is unsatisfiable, the
+/// error is reported at the job's name.
+pub(super) fn check_satisfiable(
+    JobEntry { job, spans, .. }: &JobEntry,
+    hosts: &[StaticHostInfo],
+    errors: &mut ErrorCollector,
+) {
     let request = &job.request;
-    if hosts.is_empty() || hosts.iter().any(|host| host.may_meet(request)) {
+    if hosts.is_empty() || hosts.iter().any(|host| host.may_satisfy(request)) {
         return;
     }
-    let none = Request::default;
-    let alone: [(Range<usize>, Request, String, String); 4] = [
+    let empty_request = ResourceRequest::default;
+    // Each entry holds a key's span, a request for only that key, a description of the request, and a hint.
+    let single_requirements: [(Range<usize>, ResourceRequest, String, String); 4] = [
         (
-            places.of("gpus"),
-            Request { gpu_thousandths: request.gpu_thousandths, ..none() },
+            spans.value_span("gpus"),
+            ResourceRequest { gpu_thousandths: request.gpu_thousandths, ..empty_request() },
             "enough GPUs".to_owned(),
             "request them in the Slurm options, as in --gres=gpu:1, or in the Kubernetes settings, as in gpus=1"
                 .to_owned(),
         ),
         (
-            places.of("cpus"),
-            Request { cpus: request.cpus, ..none() },
+            spans.value_span("cpus"),
+            ResourceRequest { cpus: request.cpus, ..empty_request() },
             format!("{} cores", request.cpus),
-            most(hosts, |capacity| u64::from(capacity.cores.max(capacity.slots)), |cores| cores.to_string()),
+            largest_host_hint(
+                hosts,
+                |capacity| u64::from(capacity.cores.max(capacity.slots)),
+                |cores| cores.to_string(),
+            ),
         ),
         (
-            places.of("memory"),
-            Request { memory_bytes: request.memory_bytes, ..none() },
+            spans.value_span("memory"),
+            ResourceRequest { memory_bytes: request.memory_bytes, ..empty_request() },
             human_size(request.memory_bytes),
-            most(hosts, |capacity| capacity.memory_bytes, human_size),
+            largest_host_hint(hosts, |capacity| capacity.memory_bytes, human_size),
         ),
         (
-            places.of("where"),
-            Request { wanted: request.wanted.clone(), ..none() },
+            spans.value_span("where"),
+            ResourceRequest { constraints: request.constraints.clone(), ..empty_request() },
             "the required labels".to_owned(),
             "set host labels in the cluster file: labels = [\"audio\"]".to_owned(),
         ),
     ];
-    let of_resources = request.resources.iter().map(|(name, count)| {
+    let resource_requirements = request.resources.iter().map(|(name, count)| {
         let resources = BTreeMap::from([(name.clone(), *count)]);
-        let has = |capacity: &Capacity| -> u64 { capacity.resources.get(name).copied().unwrap_or(0).into() };
-        let largest = match hosts.iter().any(|host| has(&host.capacity) > 0) {
-            true => most(hosts, has, |count| count.to_string()),
+        let available_count =
+            |capacity: &WorkerCapacity| -> u64 { capacity.resources.get(name).copied().unwrap_or(0).into() };
+        let hint = match hosts.iter().any(|host| available_count(&host.capacity) > 0) {
+            true => largest_host_hint(hosts, available_count, |count| count.to_string()),
             false => format!("declare host resources in the cluster file: resources = {{ {name} = {count} }}"),
         };
-        (places.of("resources"), Request { resources, ..none() }, format!("{count} of '{name}'"), largest)
+        (
+            spans.value_span("resources"),
+            ResourceRequest { resources, ..empty_request() },
+            format!("{count} of '{name}'"),
+            hint,
+        )
     });
-    let before = problems.count();
-    for (place, part, what, label) in alone.into_iter().chain(of_resources) {
-        if !hosts.iter().any(|host| host.may_meet(&part)) {
-            problems.add(place, format!("no host has {what} for a task of '{}'", job.name), label);
+    let initial_error_count = errors.count();
+    for (span, requirement, description, hint) in single_requirements.into_iter().chain(resource_requirements) {
+        if !hosts.iter().any(|host| host.may_satisfy(&requirement)) {
+            errors.add(span, format!("no host has {description} for a task of '{}'", job.name), hint);
         }
     }
-    if problems.count() == before {
+    if errors.count() == initial_error_count {
         let message = format!("no single host meets all requirements of job '{}'", job.name);
-        problems.add(places.of("name"), message, "each requirement can be met, but not all on the same host");
+        errors.add(spans.value_span("name"), message, "each requirement can be met, but not all on the same host");
     }
 }
 
-fn most(hosts: &[KnownHost], of: impl Fn(&Capacity) -> u64, shown: impl Fn(u64) -> String) -> String {
-    let most = hosts.iter().map(|host| of(&host.capacity)).max().unwrap_or(0);
-    format!("the largest host has {}", shown(most))
+fn largest_host_hint(
+    hosts: &[StaticHostInfo],
+    amount_of: impl Fn(&WorkerCapacity) -> u64,
+    format_amount: impl Fn(u64) -> String,
+) -> String {
+    let max_amount = hosts.iter().map(|host| amount_of(&host.capacity)).max().unwrap_or(0);
+    format!("the largest host has {}", format_amount(max_amount))
 }

@@ -1,25 +1,25 @@
-//! One `[[service]]` of a batch file: a command that runs as long as jobs need it.
+//! Reads a `[[service]]` table of a batch file. A service is a command that runs for as long as jobs need it.
 
 use std::time::Duration;
 
 use titan_config::ValueError;
-use titan_config::suggest::nearest;
+use titan_config::suggest::closest_match;
 use titan_config::text::shorten;
 use titan_config::toml_file::anchor::Anchor;
-use titan_config::toml_file::{Problems, Rules, Section, whole};
-use titan_proto::service::Port;
+use titan_config::toml_file::{ErrorCollector, SectionReader, SectionSchema, integer_value};
+use titan_proto::service::ServicePort;
 use toml::Spanned;
 use toml::de::DeValue;
 
-use super::Entry;
+use super::JobEntry;
 use super::axis::Axis;
-use super::job::{self, Reader};
-use super::names::Others;
-use super::settings::Settings;
-use crate::batch::service::{Alive, Check, Service};
-use crate::batch::{Array, Job, JobBuilder, Run, Set, Values};
+use super::job::{self, JobReader};
+use super::names::JobNameIndex;
+use super::settings::InheritableSettings;
+use crate::batch::service::{LivenessSpec, ProbeSpec, ServiceSettings};
+use crate::batch::{AxisValues, Job, JobBuilder, JobValues, RunSpec, TaskArray};
 
-const SERVICE: Rules = Rules {
+const SERVICE_SCHEMA: SectionSchema = SectionSchema {
     name: "[[service]]",
     keys: &[
         "name",
@@ -45,7 +45,7 @@ const SERVICE: Rules = Rules {
         "stateful",
     ],
     aliases: &[("enough", "min_ready"), ("alive", "liveness"), ("keep", "outputs")],
-    instead_of: &[
+    suggestions: &[
         ("script", "shell"),
         ("run", "shell"),
         ("cmd", "command"),
@@ -75,106 +75,118 @@ const SERVICE: Rules = Rules {
     ],
 };
 
-const READY: Rules = Rules {
+const READY_SCHEMA: SectionSchema = SectionSchema {
     name: "ready",
     keys: &["port", "http", "status", "command", "shell", "timeout"],
     aliases: &[],
-    instead_of: &[("tcp", "port"), ("path", "http"), ("url", "http")],
+    suggestions: &[("tcp", "port"), ("path", "http"), ("url", "http")],
 };
-const ALIVE: Rules = Rules {
+const LIVENESS_SCHEMA: SectionSchema = SectionSchema {
     name: "liveness",
     keys: &["port", "http", "status", "command", "shell", "interval", "failure_threshold"],
     aliases: &[("every", "interval"), ("tries", "failure_threshold")],
-    instead_of: &[("tcp", "port"), ("path", "http"), ("url", "http"), ("retries", "failure_threshold")],
+    suggestions: &[("tcp", "port"), ("path", "http"), ("url", "http"), ("retries", "failure_threshold")],
 };
-const RESTART: Rules = Rules {
+const RESTART_SCHEMA: SectionSchema = SectionSchema {
     name: "restart",
     keys: &["max", "wait"],
     aliases: &[("most", "max")],
-    instead_of: &[("times", "max"), ("backoff", "wait")],
+    suggestions: &[("times", "max"), ("backoff", "wait")],
 };
-const STOP: Rules =
-    Rules { name: "stop", keys: &["signal", "grace"], aliases: &[], instead_of: &[("timeout", "grace")] };
+const STOP_SCHEMA: SectionSchema =
+    SectionSchema { name: "stop", keys: &["signal", "grace"], aliases: &[], suggestions: &[("timeout", "grace")] };
 
-/// Axis by which replicas are told apart.
-const REPLICA: &str = "replica";
-/// Most replicas of a service.
+/// Name of the axis that numbers the replicas.
+const REPLICA_AXIS: &str = "replica";
 const MAX_REPLICAS: u32 = 1_000;
-/// Restarts in a row for services that run until somebody stops them: as good as for ever.
-const RESTARTS_ALONE: u32 = 1_000_000;
-/// Restarts in a row that are tried while jobs wait, and the wait before the first.
-const RESTARTS: u32 = 5;
-const RESTART_WAIT: Duration = Duration::from_secs(1);
-/// Time by default until a replica is ready.
-const READY_WITHIN: Duration = Duration::from_secs(60);
-/// Time by default between two checks whether it is alive, and number of failures in a row that end it.
-const ALIVE_EVERY: Duration = Duration::from_secs(10);
-const ALIVE_TRIES: u32 = 3;
-/// Time by default between the signal that asks it to end and SIGKILL.
-const STOP_WITHIN: Duration = Duration::from_secs(10);
+/// Maximum number of consecutive restarts, chosen to be effectively unlimited.
+///
+/// This is also the default in a file without jobs, whose services run until the user stops them.
+const MAX_RESTARTS: u32 = 1_000_000;
+/// Default limit on consecutive restarts in a file that also has jobs, since those are waiting for the service.
+const DEFAULT_RESTARTS: u32 = 5;
+const DEFAULT_RESTART_DELAY: Duration = Duration::from_secs(1);
+const DEFAULT_READY_TIMEOUT: Duration = Duration::from_secs(60);
+const DEFAULT_LIVENESS_INTERVAL: Duration = Duration::from_secs(10);
+const DEFAULT_FAILURE_THRESHOLD: u32 = 3;
+/// Default grace period between the stop signal and SIGKILL.
+const DEFAULT_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Signals that can ask a replica to end.
-const SIGNALS: [(&str, i32); 8] =
+/// The supported stop signals. The first one is the default.
+const STOP_SIGNALS: [(&str, i32); 8] =
     [("TERM", 15), ("INT", 2), ("QUIT", 3), ("HUP", 1), ("USR1", 10), ("USR2", 12), ("WINCH", 28), ("KILL", 9)];
 
-/// Reads a service. Problems are reported and make it unsound, but what could be read of it is returned.
+/// Reads a service. Returns `None` if `value` is not a table.
+///
+/// After any other error, the readable parts of the service are still returned, in an entry that is marked invalid.
 pub(super) fn read<'t>(
     value: &'t Spanned<DeValue<'t>>,
-    others: &Others,
-    defaults: &Settings,
+    job_names: &JobNameIndex,
+    defaults: &InheritableSettings,
     anchor: Anchor<'_>,
-    problems: &mut Problems,
-) -> Option<Entry> {
-    let before = problems.count();
-    let mut section = Section::open_value(&SERVICE, value, problems)?;
-    let name = job::name(&mut section, "service has no name");
+    errors: &mut ErrorCollector,
+) -> Option<JobEntry> {
+    let initial_error_count = errors.count();
+    let mut section = SectionReader::open_value(&SERVICE_SCHEMA, value, errors)?;
+    let name = job::read_name(&mut section, "service has no name");
     let replicas = section.integer("replicas", 1..=MAX_REPLICAS).unwrap_or(1);
-    let enough = section.integer("min_ready", 1..=replicas).unwrap_or(1);
-    // What a job may take, and how often it is tried, says nothing of services.
-    let mut shared = Settings { env: defaults.env.clone(), ..Settings::default() };
-    shared.builder.job.setup.clone_from(&defaults.builder.job.setup);
-    shared.builder.job.request.wanted.clone_from(&defaults.builder.job.request.wanted);
-    let shared = shared.read(&mut section);
+    let min_ready = section.integer("min_ready", 1..=replicas).unwrap_or(1);
+    // Services inherit only `env`, `setup` and `where` from `[defaults]`. Resource limits and retries are meant for
+    // jobs.
+    let mut settings = InheritableSettings { env: defaults.env.clone(), ..InheritableSettings::default() };
+    settings.builder.job.setup.clone_from(&defaults.builder.job.setup);
+    settings.builder.job.request.constraints.clone_from(&defaults.builder.job.request.constraints);
+    let settings = settings.with_overrides(&mut section);
     let is_stateful = section.boolean("stateful").unwrap_or_default();
-    let ports = ports(&mut section);
-    let (restarts, restart_wait) = restart(&mut section, if others.has_jobs() { RESTARTS } else { RESTARTS_ALONE });
-    let (stop_signal, stop_within) = stop(&mut section);
-    let set = Set::Range { first: 1, step: 1, count: replicas.into() };
-    let axes = vec![Axis { name: REPLICA.to_owned(), set: set.clone() }];
-    let own = Some(ports.iter().map(|port| port.name.clone()).collect());
-    let mut reader = Reader { section, others, anchor, axes, own };
-    let mut places = reader.places(&SERVICE);
-    let run = reader.run().unwrap_or_default();
-    let inputs = reader.inputs();
-    let outputs = reader.outputs();
-    let env = reader.variables(&shared);
-    let workdir = reader.workdir(&shared);
-    reader.check_setup(&shared);
-    let (ready, ready_within) = reader.ready(&ports);
-    let alive = reader.alive(&ports);
-    let after;
-    (after, places.after) = reader.after(&run, &env);
-    let service = Service { ports, enough, ready, ready_within, alive, stop_signal, stop_within, is_stateful };
+    let ports = read_ports(&mut section);
+    let (restarts, restart_delay) =
+        read_restart(&mut section, if job_names.has_jobs() { DEFAULT_RESTARTS } else { MAX_RESTARTS });
+    let (stop_signal, stop_timeout) = read_stop(&mut section);
+    let replica_numbers = AxisValues::Range { first: 1, step: 1, count: replicas.into() };
+    let axes = vec![Axis { name: REPLICA_AXIS.to_owned(), values: replica_numbers.clone() }];
+    let port_names = Some(ports.iter().map(|port| port.name.clone()).collect());
+    let mut reader = JobReader { section, job_names, anchor, axes, port_names };
+    let mut spans = reader.spans(&SERVICE_SCHEMA);
+    let run = reader.read_run_spec().unwrap_or_default();
+    let inputs = reader.read_inputs();
+    let outputs = reader.read_outputs();
+    let env = reader.read_env(&settings);
+    let workdir = reader.read_workdir(&settings);
+    reader.check_setup(&settings);
+    let (readiness_probe, ready_timeout) = reader.read_readiness(&ports);
+    let liveness = reader.read_liveness(&ports);
+    let dependencies;
+    (dependencies, spans.dependencies) = reader.read_dependencies(&run, &env);
+    let service = ServiceSettings {
+        ports,
+        min_ready,
+        readiness_probe,
+        ready_timeout,
+        liveness,
+        stop_signal,
+        stop_timeout,
+        is_stateful,
+    };
     let job = Job {
         name,
         run,
-        values: Values::Array(Array { axes: vec![set], is_linked: false, only: None }),
+        values: JobValues::Array(TaskArray { axes: vec![replica_numbers], is_linked: false, selected_position: None }),
         inputs,
         outputs,
         env,
-        setup: shared.builder.job.setup,
-        request: shared.builder.job.request,
+        setup: settings.builder.job.setup,
+        request: settings.builder.job.request,
         retries: Some(restarts),
-        retry_wait: Some(restart_wait),
-        after,
+        retry_wait: Some(restart_delay),
+        dependencies,
         service: Some(service),
         ..Job::default()
     };
-    Some(reader.build(JobBuilder { job, workdir, ..JobBuilder::default() }, places, before))
+    Some(reader.build(JobBuilder { job, workdir, ..JobBuilder::default() }, spans, initial_error_count))
 }
 
-/// Returns the names of a service's ports, as far as they can be read. Whoever reads the service itself notes what is wrong.
-pub(super) fn port_names(service: &DeValue<'_>) -> Vec<String> {
+/// Returns the names of a service's ports without validating them. Errors are reported later, by [`read_ports`].
+pub(super) fn peek_port_names(service: &DeValue<'_>) -> Vec<String> {
     match service.as_table().and_then(|table| table.get("ports")).map(Spanned::get_ref) {
         Some(DeValue::Array(names)) => {
             names.iter().filter_map(|name| Some(name.get_ref().as_str()?.to_owned())).collect()
@@ -184,89 +196,95 @@ pub(super) fn port_names(service: &DeValue<'_>) -> Vec<String> {
     }
 }
 
-fn ports(section: &mut Section<'_, '_>) -> Vec<Port> {
-    const REMEDY: &str = "use ports = [\"http\"], or { http = 8080 } for fixed port numbers";
+fn read_ports(section: &mut SectionReader<'_, '_>) -> Vec<ServicePort> {
+    const PORTS_HINT: &str = "use ports = [\"http\"], or { http = 8080 } for fixed port numbers";
     let Some(value) = section.value("ports") else { return Vec::new() };
-    let named: Vec<(String, std::ops::Range<usize>, Option<&DeValue<'_>>)> = match value.get_ref() {
+    let declarations: Vec<(String, std::ops::Range<usize>, Option<&DeValue<'_>>)> = match value.get_ref() {
         DeValue::Array(names) => {
-            let name = |name: &Spanned<DeValue<'_>>| {
+            let to_declaration = |name: &Spanned<DeValue<'_>>| {
                 (name.get_ref().as_str().unwrap_or_default().to_owned(), name.span(), None)
             };
-            names.iter().map(name).collect()
+            names.iter().map(to_declaration).collect()
         }
         DeValue::Table(ports) => ports
             .iter()
             .map(|(name, number)| (name.get_ref().to_string(), name.span(), Some(number.get_ref())))
             .collect(),
         _ => {
-            section.refuse("ports", "ports must be an array or a table", REMEDY);
+            section.reject_value("ports", "ports must be an array or a table", PORTS_HINT);
             return Vec::new();
         }
     };
-    let mut ports: Vec<Port> = Vec::new();
-    for (name, place, number) in named {
-        let is_name = name.starts_with(|c: char| c.is_ascii_lowercase())
+    let mut ports: Vec<ServicePort> = Vec::new();
+    for (name, span, number) in declarations {
+        let is_valid_name = name.starts_with(|c: char| c.is_ascii_lowercase())
             && name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_');
-        if !is_name || ports.iter().any(|port| port.name == name) {
-            let (message, remedy) = match name.is_empty() {
-                true => ("port has no name".to_owned(), REMEDY),
+        if !is_valid_name || ports.iter().any(|port| port.name == name) {
+            let (message, hint) = match name.is_empty() {
+                true => ("port has no name".to_owned(), PORTS_HINT),
                 false => (
                     format!("invalid or duplicate port name '{}'", shorten(&name)),
                     "use a unique name of lowercase letters, digits and '_'",
                 ),
             };
-            section.problems().add(place.clone(), message, remedy);
+            section.errors().add(span.clone(), message, hint);
         }
         let number = match number {
             None => Some(0),
             Some(value) if value.as_str() == Some("any") => Some(0),
-            Some(value) => whole(value).and_then(|number| u16::try_from(number).ok()).filter(|number| *number > 0),
+            Some(value) => {
+                integer_value(value).and_then(|number| u16::try_from(number).ok()).filter(|number| *number > 0)
+            }
         };
         if number.is_none() {
-            section.problems().add(place, "a port must be a number from 1 to 65535, or \"any\"", "");
+            section.errors().add(span, "a port must be a number from 1 to 65535, or \"any\"", "");
         }
-        ports.push(Port { name, number: number.unwrap_or(0) });
+        ports.push(ServicePort { name, number: number.unwrap_or(0) });
     }
     ports
 }
 
-/// Returns how often in a row a replica is started again, `usual` if nothing is said, and the wait before the first time.
-fn restart(section: &mut Section<'_, '_>, usual: u32) -> (u32, Duration) {
+/// Reads the `restart` key. Returns the maximum number of consecutive restarts, and the delay before the first one.
+fn read_restart(section: &mut SectionReader<'_, '_>, default_max: u32) -> (u32, Duration) {
     match section.value("restart") {
-        None => (usual, RESTART_WAIT),
+        None => (default_max, DEFAULT_RESTART_DELAY),
         Some(value) if value.get_ref().as_table().is_some() => {
-            let table = Section::open_value(&RESTART, value, section.problems());
-            let Some(mut table) = table else { return (usual, RESTART_WAIT) };
-            let most = table.integer("max", 0..=RESTARTS_ALONE).unwrap_or(usual);
-            (most, table.duration("wait").unwrap_or(RESTART_WAIT))
+            let table = SectionReader::open_value(&RESTART_SCHEMA, value, section.errors());
+            let Some(mut table) = table else { return (default_max, DEFAULT_RESTART_DELAY) };
+            let max_restarts = table.integer("max", 0..=MAX_RESTARTS).unwrap_or(default_max);
+            (max_restarts, table.duration("wait").unwrap_or(DEFAULT_RESTART_DELAY))
         }
-        Some(_) => (section.integer("restart", 0..=RESTARTS_ALONE).unwrap_or(usual), RESTART_WAIT),
+        Some(_) => (section.integer("restart", 0..=MAX_RESTARTS).unwrap_or(default_max), DEFAULT_RESTART_DELAY),
     }
 }
 
-fn stop(section: &mut Section<'_, '_>) -> (i32, Duration) {
-    let signal = |text: &str| {
+/// Reads the `stop` key. Returns the stop signal, and the grace period before SIGKILL.
+fn read_stop(section: &mut SectionReader<'_, '_>) -> (i32, Duration) {
+    let parse_signal = |text: &str| {
         let name = text.to_ascii_uppercase();
-        let found = SIGNALS.iter().find(|(signal, _)| name.trim_start_matches("SIG") == *signal);
+        let found = STOP_SIGNALS.iter().find(|(signal, _)| name.trim_start_matches("SIG") == *signal);
         found.map(|(_, number)| *number).ok_or_else(|| {
-            let near = nearest(&name, SIGNALS.iter().map(|(name, _)| *name)).unwrap_or("TERM");
-            ValueError::new("unsupported stop signal", format!("did you mean \"{near}\"?"))
+            let suggestion = closest_match(&name, STOP_SIGNALS.iter().map(|(name, _)| *name)).unwrap_or("TERM");
+            ValueError::new("unsupported stop signal", format!("did you mean \"{suggestion}\"?"))
         })
     };
-    let usual = SIGNALS[0].1;
+    let default_signal = STOP_SIGNALS[0].1;
     match section.value("stop") {
-        None => (usual, STOP_WITHIN),
+        None => (default_signal, DEFAULT_STOP_TIMEOUT),
         Some(value) if value.get_ref().as_table().is_some() => {
-            let table = Section::open_value(&STOP, value, section.problems());
-            let Some(mut table) = table else { return (usual, STOP_WITHIN) };
-            (table.parsed("signal", signal).unwrap_or(usual), table.duration("grace").unwrap_or(STOP_WITHIN))
+            let table = SectionReader::open_value(&STOP_SCHEMA, value, section.errors());
+            let Some(mut table) = table else { return (default_signal, DEFAULT_STOP_TIMEOUT) };
+            (
+                table.parse_with("signal", parse_signal).unwrap_or(default_signal),
+                table.duration("grace").unwrap_or(DEFAULT_STOP_TIMEOUT),
+            )
         }
-        Some(_) => (section.parsed("stop", signal).unwrap_or(usual), STOP_WITHIN),
+        Some(_) => (section.parse_with("stop", parse_signal).unwrap_or(default_signal), DEFAULT_STOP_TIMEOUT),
     }
 }
 
-/// What a table says of a check, before its texts are parsed.
-struct Said {
+/// The keys that the `ready` and `liveness` tables have in common, before their placeholders are parsed.
+struct RawProbe {
     port: Option<String>,
     http: Option<String>,
     status: u16,
@@ -274,84 +292,90 @@ struct Said {
     shell: Option<String>,
 }
 
-impl Said {
-    fn of(table: &mut Section<'_, '_>) -> Self {
+impl RawProbe {
+    fn read(table: &mut SectionReader<'_, '_>) -> Self {
         Self {
             port: table.string("port"),
-            http: table.parsed("http", |path| match path.starts_with('/') && !path.contains(char::is_whitespace) {
+            http: table.parse_with("http", |path| match path.starts_with('/') && !path.contains(char::is_whitespace) {
                 true => Ok(path.to_owned()),
                 false => Err(ValueError::new("not a URL path", "expected a path such as \"/health\"")),
             }),
             status: table.integer("status", 100..=599).unwrap_or(0) as u16,
-            command: table.words("command"),
+            command: table.command_args("command"),
             shell: table.string("shell"),
         }
     }
 }
 
-impl Reader<'_, '_, '_> {
-    fn ready(&mut self, ports: &[Port]) -> (Check, Duration) {
-        let usual = || ports.first().map_or(Check::Started, |port| Check::Connect(port.name.clone()));
-        let Some(value) = self.section.value("ready") else { return (usual(), READY_WITHIN) };
-        let table = Section::open_value(&READY, value, self.section.problems());
-        let Some(mut table) = table else { return (usual(), READY_WITHIN) };
-        let said = Said::of(&mut table);
-        let within = table.timeout("timeout").unwrap_or(READY_WITHIN);
-        (self.check(said, value, ports).unwrap_or_else(usual), within)
+impl JobReader<'_, '_, '_> {
+    fn read_readiness(&mut self, ports: &[ServicePort]) -> (ProbeSpec, Duration) {
+        let default_probe = || ports.first().map_or(ProbeSpec::Started, |port| ProbeSpec::Connect(port.name.clone()));
+        let Some(value) = self.section.value("ready") else { return (default_probe(), DEFAULT_READY_TIMEOUT) };
+        let table = SectionReader::open_value(&READY_SCHEMA, value, self.section.errors());
+        let Some(mut table) = table else { return (default_probe(), DEFAULT_READY_TIMEOUT) };
+        let raw_probe = RawProbe::read(&mut table);
+        let timeout = table.timeout("timeout").unwrap_or(DEFAULT_READY_TIMEOUT);
+        (self.parse_probe(raw_probe, value, ports).unwrap_or_else(default_probe), timeout)
     }
 
-    fn alive(&mut self, ports: &[Port]) -> Option<Alive> {
+    fn read_liveness(&mut self, ports: &[ServicePort]) -> Option<LivenessSpec> {
         let value = self.section.value("liveness")?;
-        let mut table = Section::open_value(&ALIVE, value, self.section.problems())?;
-        let every = table.timeout("interval").unwrap_or(ALIVE_EVERY);
-        let tries = table.integer("failure_threshold", 1..=1_000).unwrap_or(ALIVE_TRIES);
-        let said = Said::of(&mut table);
-        let usual = || ports.first().map(|port| Check::Connect(port.name.clone()));
-        let check = self.check(said, value, ports).or_else(usual);
-        if check.is_none() {
-            self.note(
+        let mut table = SectionReader::open_value(&LIVENESS_SCHEMA, value, self.section.errors())?;
+        let interval = table.timeout("interval").unwrap_or(DEFAULT_LIVENESS_INTERVAL);
+        let failure_threshold = table.integer("failure_threshold", 1..=1_000).unwrap_or(DEFAULT_FAILURE_THRESHOLD);
+        let raw_probe = RawProbe::read(&mut table);
+        let default_probe = || ports.first().map(|port| ProbeSpec::Connect(port.name.clone()));
+        let probe = self.parse_probe(raw_probe, value, ports).or_else(default_probe);
+        if probe.is_none() {
+            self.report(
                 value.span(),
                 "the liveness check has no port to connect to",
                 "add a 'command' or 'shell' key to the check, or add 'ports' to the service",
             );
         }
-        Some(Alive { check: check?, every, tries })
+        Some(LivenessSpec { probe: probe?, interval, failure_threshold })
     }
 
-    /// Returns the check that a table describes. None: it describes none, or what is wrong with it was noted.
-    fn check(&mut self, said: Said, value: &Spanned<DeValue<'_>>, ports: &[Port]) -> Option<Check> {
-        let Said { port, http, status, command, shell } = said;
-        let place = value.span();
-        let kinds = [http.is_some() || port.is_some(), command.is_some(), shell.is_some()];
-        if kinds.iter().filter(|is_given| **is_given).count() > 1 {
-            self.note(
-                place,
+    /// Validates a probe and parses its placeholders. Returns `None` if the table defines no probe, or if an error was
+    /// reported.
+    fn parse_probe(
+        &mut self,
+        raw_probe: RawProbe,
+        value: &Spanned<DeValue<'_>>,
+        ports: &[ServicePort],
+    ) -> Option<ProbeSpec> {
+        let RawProbe { port, http, status, command, shell } = raw_probe;
+        let span = value.span();
+        let kinds_present = [http.is_some() || port.is_some(), command.is_some(), shell.is_some()];
+        if kinds_present.iter().filter(|is_present| **is_present).count() > 1 {
+            self.report(
+                span,
                 "a check cannot combine 'command', 'shell' and a network probe ('port' or 'http')",
                 "keep only one of the three",
             );
             return None;
         }
-        if let Some(words) = command {
-            let words: Option<Vec<_>> = words.iter().map(|word| self.parse(word.get_ref(), word.span())).collect();
-            return words.filter(|words| !words.is_empty()).map(|words| Check::Run(Run::Command(words)));
+        if let Some(args) = command {
+            let args: Option<Vec<_>> = args.iter().map(|arg| self.parse_template(arg.get_ref(), arg.span())).collect();
+            return args.filter(|args| !args.is_empty()).map(|args| ProbeSpec::Command(RunSpec::Command(args)));
         }
-        if let Some(line) = shell {
-            return self.shell_line(&line, place).map(|line| Check::Run(Run::Shell(line)));
+        if let Some(script) = shell {
+            return self.parse_script(&script, span).map(|script| ProbeSpec::Command(RunSpec::Shell(script)));
         }
         if http.is_none() && port.is_none() {
             return None;
         }
-        let named = port.as_deref().or_else(|| ports.first().map(|port| port.name.as_str()));
-        let Some(port) = named.filter(|name| ports.iter().any(|port| port.name == *name)) else {
+        let port_name = port.as_deref().or_else(|| ports.first().map(|port| port.name.as_str()));
+        let Some(port) = port_name.filter(|name| ports.iter().any(|port| port.name == *name)) else {
             match port {
                 Some(port) => {
-                    self.note(place, format!("the service has no port '{}'", shorten(&port)), "add it to ports");
+                    self.report(span, format!("the service has no port '{}'", shorten(&port)), "add it to ports");
                 }
-                None => self.note(place, "the service has no ports", "add ports = [\"http\"]"),
+                None => self.report(span, "the service has no ports", "add ports = [\"http\"]"),
             }
             return None;
         };
         let port = port.to_owned();
-        Some(http.map_or(Check::Connect(port.clone()), |path| Check::Http { port, path, status }))
+        Some(http.map_or(ProbeSpec::Connect(port.clone()), |path| ProbeSpec::Http { port, path, status }))
     }
 }

@@ -1,20 +1,20 @@
-//! Reads the keys that `[defaults]` and a job have in common.
+//! Reads the keys that can appear both in `[defaults]` and in a job.
 
 use std::collections::BTreeMap;
 use std::error::Error;
 
-use titan_config::toml_file::{Problems, Rules, Section, no_nul, whole, written};
+use titan_config::toml_file::{ErrorCollector, SectionReader, SectionSchema, check_no_nul, integer_value, scalar_text};
 use titan_proto::files::has_glob;
 use toml::Spanned;
 use toml::de::DeValue;
 
 use crate::batch::builder::MAX_CPUS;
-use crate::batch::{Checkpoint, Gpus, JobBuilder};
-use crate::glob::Exclude;
-use crate::paths::Input;
-use crate::rules::parse_where;
+use crate::batch::{Checkpoint, GpuAmount, JobBuilder};
+use crate::glob::ExcludePattern;
+use crate::option_parsers::parse_where;
+use crate::paths::DeclaredInput;
 
-const DEFAULTS: Rules = Rules {
+const DEFAULTS_SCHEMA: SectionSchema = SectionSchema {
     name: "[defaults]",
     keys: &[
         "env",
@@ -37,7 +37,7 @@ const DEFAULTS: Rules = Rules {
         "checkpoint_interval",
     ],
     aliases: &[],
-    instead_of: &[
+    suggestions: &[
         ("cores", "cpus"),
         ("gpu", "gpus"),
         ("base", "shared_inputs"),
@@ -46,76 +46,96 @@ const DEFAULTS: Rules = Rules {
     ],
 };
 
-/// Keys that `[defaults]` and a job have in common. Texts with placeholders are parsed for each job, with its axes.
+/// The settings that a job can inherit from `[defaults]`.
+///
+/// Strings with placeholders are stored unparsed, because they must be parsed separately against the axes of each job.
 #[derive(Debug, Default, Clone)]
-pub(super) struct Settings {
+pub(super) struct InheritableSettings {
     pub(super) builder: JobBuilder,
     pub(super) env: BTreeMap<String, String>,
     pub(super) workdir: Option<String>,
     pub(super) checkpoint: Option<String>,
 }
 
-impl Settings {
-    pub(super) fn of_defaults<'t>(value: &'t Spanned<DeValue<'t>>, problems: &mut Problems) -> Option<Self> {
-        Section::open_value(&DEFAULTS, value, problems).map(|mut section| Self::default().read(&mut section))
+impl InheritableSettings {
+    pub(super) fn read_defaults<'t>(value: &'t Spanned<DeValue<'t>>, errors: &mut ErrorCollector) -> Option<Self> {
+        SectionReader::open_value(&DEFAULTS_SCHEMA, value, errors)
+            .map(|mut section| Self::default().with_overrides(&mut section))
     }
 
-    /// Overrides these settings with the keys of a section. Environment variables of both are combined.
-    pub(super) fn read(mut self, section: &mut Section<'_, '_>) -> Self {
-        self.env.extend(section.variables("env").unwrap_or_default());
+    /// Overrides these settings with the keys in `section`. Environment variables are merged.
+    pub(super) fn with_overrides(mut self, section: &mut SectionReader<'_, '_>) -> Self {
+        self.env.extend(section.env_vars("env").unwrap_or_default());
         self.workdir = section.string("workdir").or(self.workdir);
         self.checkpoint = section.string("checkpoint").or(self.checkpoint);
 
         let job = &mut self.builder.job;
-        set(&mut job.request.cpus, section.integer("cpus", 1..=MAX_CPUS));
-        set(&mut job.request.memory_bytes, section.memory("memory"));
-        set(&mut job.request.resources, section.counts("resources", 1..=1_000_000));
-        set(&mut job.request.wanted, section.parsed("where", parse_where).map(|wanted| wanted.0));
-        set(&mut job.timeout, section.timeout("timeout"));
-        set(&mut job.retries, section.integer("retries", 0..=1_000_000));
-        set(&mut job.retry_wait, section.duration("retry_wait"));
-        set(&mut job.priority, priority(section));
-        set(&mut job.setup, section.parsed("setup", |text| no_nul(text).map(|()| text.as_bytes().to_vec())));
+        set_if_some(&mut job.request.cpus, section.integer("cpus", 1..=MAX_CPUS));
+        set_if_some(&mut job.request.memory_bytes, section.memory("memory"));
+        set_if_some(&mut job.request.resources, section.resource_counts("resources", 1..=1_000_000));
+        set_if_some(
+            &mut job.request.constraints,
+            section.parse_with("where", parse_where).map(|constraints| constraints.0),
+        );
+        set_if_some(&mut job.timeout, section.timeout("timeout"));
+        set_if_some(&mut job.retries, section.integer("retries", 0..=1_000_000));
+        set_if_some(&mut job.retry_wait, section.duration("retry_wait"));
+        set_if_some(&mut job.priority, read_priority(section));
+        set_if_some(
+            &mut job.setup,
+            section.parse_with("setup", |text| check_no_nul(text).map(|()| text.as_bytes().to_vec())),
+        );
 
-        let shared_input = |text: String| Input::shared(text.as_bytes(), has_glob(text.as_bytes()));
-        let gpus = section.value("gpus").map(|value| written(value.get_ref()).unwrap_or_default().parse::<Gpus>());
-        let interval = section.duration("checkpoint_interval").map(Checkpoint::check_interval);
+        let parse_shared_input = |text: String| DeclaredInput::new_shared(text.as_bytes(), has_glob(text.as_bytes()));
+        let gpus =
+            section.value("gpus").map(|value| scalar_text(value.get_ref()).unwrap_or_default().parse::<GpuAmount>());
+        let interval = section.duration("checkpoint_interval").map(Checkpoint::validate_interval);
         let builder = &mut self.builder;
-        set(&mut builder.sync, section.boolean("sync"));
-        set(&mut builder.exclude, each(section, "exclude", Exclude::new));
-        set(&mut builder.shared_inputs, each(section, "shared_inputs", shared_input));
-        set(&mut builder.venv, section.boolean("venv"));
-        set(&mut builder.gpus, valid(section, "gpus", gpus));
-        set(&mut builder.checkpoint_interval, valid(section, "checkpoint_interval", interval));
+        set_if_some(&mut builder.sync, section.boolean("sync"));
+        set_if_some(&mut builder.exclude, parse_list(section, "exclude", ExcludePattern::new));
+        set_if_some(&mut builder.shared_inputs, parse_list(section, "shared_inputs", parse_shared_input));
+        set_if_some(&mut builder.venv, section.boolean("venv"));
+        set_if_some(&mut builder.gpus, ok_or_report(section, "gpus", gpus));
+        set_if_some(&mut builder.checkpoint_interval, ok_or_report(section, "checkpoint_interval", interval));
         self
     }
 }
 
-/// Overrides an option if its key has a valid value.
-fn set<T>(option: &mut T, value: Option<impl Into<T>>) {
+/// Overwrites `option` with `value`, unless `value` is `None`.
+fn set_if_some<T>(option: &mut T, value: Option<impl Into<T>>) {
     if let Some(value) = value {
         *option = value.into();
     }
 }
 
-fn valid<T>(section: &mut Section<'_, '_>, key: &str, value: Option<Result<T, impl Error>>) -> Option<T> {
-    value?.map_err(|error| section.refuse(key, error.to_string(), "")).ok()
+/// Returns the parsed value of `key`, or reports the parse error and returns `None`.
+fn ok_or_report<T>(section: &mut SectionReader<'_, '_>, key: &str, value: Option<Result<T, impl Error>>) -> Option<T> {
+    value?.map_err(|error| section.reject_value(key, error.to_string(), "")).ok()
 }
 
-fn each<T, E: Error>(section: &mut Section<'_, '_>, key: &str, parse: fn(String) -> Result<T, E>) -> Option<Vec<T>> {
+/// Parses each string in the array at `key`. Invalid items are reported and skipped.
+fn parse_list<T, E: Error>(
+    section: &mut SectionReader<'_, '_>,
+    key: &str,
+    parse: fn(String) -> Result<T, E>,
+) -> Option<Vec<T>> {
     let texts = section.strings(key)?;
-    let item = |text: Spanned<String>| {
+    let parse_item = |text: Spanned<String>| {
         let span = text.span();
-        parse(text.into_inner()).map_err(|error| section.problems().add(span, error.to_string(), "")).ok()
+        parse(text.into_inner()).map_err(|error| section.errors().add(span, error.to_string(), "")).ok()
     };
-    Some(texts.into_iter().filter_map(item).collect())
+    Some(texts.into_iter().filter_map(parse_item).collect())
 }
 
-fn priority(section: &mut Section<'_, '_>) -> Option<i32> {
+fn read_priority(section: &mut SectionReader<'_, '_>) -> Option<i32> {
     let value = section.value("priority")?.get_ref();
-    let number = whole(value).and_then(|number| i32::try_from(number).ok());
+    let number = integer_value(value).and_then(|number| i32::try_from(number).ok());
     if number.is_none() {
-        section.refuse("priority", "priority must be an integer", "higher priorities run first; the default is 0");
+        section.reject_value(
+            "priority",
+            "priority must be an integer",
+            "higher priorities run first; the default is 0",
+        );
     }
     number
 }

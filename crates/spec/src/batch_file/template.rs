@@ -1,91 +1,101 @@
-//! Replacement strings in the texts of a batch file: `{axis}`, `{axis:04}`, `{axis.}`, `{axis/}`, `{axis//}`, `{axis/.}` and `{#}`. `{{`
-//! and `}}` stand for braces. Services have `{service.NAME}`, `{port.NAME}` and `{address}` too. Any other brace, and `${…}`, stays as it is.
+//! Parses the placeholders in the strings of a batch file.
+//!
+//! - `{axis}` is the value of an axis. `{axis:04}` pads the value with zeros, and `{axis.}`, `{axis/}`, `{axis//}` and
+//!   `{axis/.}` select parts of a path.
+//! - `{#}` is the task number.
+//! - `{service.NAME}` refers to a service. A service can also use `{port.NAME}` and `{address}`.
+//! - `{{` and `}}` are escaped braces.
+//!
+//! All other braces, including `${…}`, are left unchanged.
 
 use titan_collections::SortedMap;
 use titan_config::ValueError;
-use titan_config::pattern::{Hole, Part, Pattern, ShellLine, Which};
-use titan_config::suggest::nearest;
+use titan_config::suggest::closest_match;
+use titan_config::templates::{PathPart, Placeholder, ShellTemplate, Template, ValueSelector};
 use titan_config::text::shorten;
-use titan_config::toml_file::no_nul;
+use titan_config::toml_file::check_no_nul;
 
-/// Axes that can be named in braces.
+/// The names that placeholders can refer to.
 #[derive(Debug, Clone, Default)]
-pub(super) struct AxisNames<'n> {
-    pub(super) names: Vec<&'n str>,
-    /// True if text that only looks like an axis stays as it is, because a batch was already begun with it.
-    pub(super) forgives: bool,
-    /// The file's services, with the names of their ports.
+pub(super) struct TemplateScope<'n> {
+    pub(super) axes: Vec<&'n str>,
+    /// Whether a malformed placeholder is kept as literal text instead of being rejected. Set when resuming a batch
+    /// that an older version accepted.
+    pub(super) is_lenient: bool,
+    /// The port names of each service in the file, by service name.
     pub(super) services: Option<&'n SortedMap<String, Vec<String>>>,
-    /// Names of its own ports, in the texts of a service.
+    /// The names of the current service's ports. `None` when parsing a job.
     pub(super) ports: Option<&'n [String]>,
 }
 
-/// Largest length to which a value is filled up with zeros.
+/// Maximum width to which a value can be zero-padded.
 const MAX_WIDTH: usize = 64;
 
-pub(super) type TemplateError = ValueError<TemplateProblem>;
+pub(super) type TemplateError = ValueError<TemplateErrorKind>;
 
 #[derive(Debug, thiserror::Error)]
-pub(super) enum TemplateProblem {
+pub(super) enum TemplateErrorKind {
     #[error(transparent)]
     Nul(ValueError),
     #[error("'{{{0}}}' is not an axis of this job")]
     UnknownAxis(String),
-    #[error("unknown {what} '{name}'")]
-    Unknown { what: &'static str, name: String },
+    #[error("unknown {subject} '{name}'")]
+    Unknown { subject: &'static str, name: String },
     #[error("only services have ports")]
-    PortOfJob,
+    PortOutsideService,
     #[error("cannot safely quote placeholder {number} in the shell command")]
     Unquotable { number: usize },
 }
 
-pub(super) fn parse(text: &str, axes: &AxisNames<'_>) -> Result<Pattern, TemplateError> {
-    no_nul(text).map_err(TemplateProblem::Nul)?;
-    let mut pattern = Pattern::default();
+pub(super) fn parse(text: &str, scope: &TemplateScope<'_>) -> Result<Template, TemplateError> {
+    check_no_nul(text).map_err(TemplateErrorKind::Nul)?;
+    let mut template = Template::default();
     let mut rest = text;
-    while let Some(at) = rest.find(['{', '}']) {
-        let (before, from) = rest.split_at(at);
-        pattern.push_text(before.as_bytes());
-        rest = if let Some(after) = from.strip_prefix("{{") {
-            pattern.push_text(b"{");
+    while let Some(offset) = rest.find(['{', '}']) {
+        let (literal, from_brace) = rest.split_at(offset);
+        template.push_text(literal.as_bytes());
+        rest = if let Some(after) = from_brace.strip_prefix("{{") {
+            template.push_text(b"{");
             after
-        } else if let Some(after) = from.strip_prefix("}}") {
-            pattern.push_text(b"}");
+        } else if let Some(after) = from_brace.strip_prefix("}}") {
+            template.push_text(b"}");
             after
-        } else if before.ends_with('$') && from.starts_with('{') {
-            // `${…}` belongs to the shell, and stays as it is with all that is in it.
-            let length = closing(from);
-            pattern.push_text(&from.as_bytes()[..length]);
-            &from[length..]
-        } else if let Some((hole, length)) = hole(from, axes)? {
-            pattern.push_hole(hole);
-            &from[length..]
+        } else if literal.ends_with('$') && from_brace.starts_with('{') {
+            // `${…}` is shell syntax, so copy it verbatim, including any nested braces.
+            let length = braced_len(from_brace);
+            template.push_text(&from_brace.as_bytes()[..length]);
+            &from_brace[length..]
+        } else if let Some((placeholder, length)) = parse_placeholder(from_brace, scope)? {
+            template.push_placeholder(placeholder);
+            &from_brace[length..]
         } else {
-            pattern.push_text(&from.as_bytes()[..1]);
-            &from[1..]
+            template.push_text(&from_brace.as_bytes()[..1]);
+            &from_brace[1..]
         };
     }
-    pattern.push_text(rest.as_bytes());
-    Ok(pattern)
+    template.push_text(rest.as_bytes());
+    Ok(template)
 }
 
-/// Parses a line of sh. Values are quoted as their places in the line need, and refused where no quoting would do.
-pub(super) fn parse_shell(text: &str, axes: &AxisNames<'_>) -> Result<ShellLine, TemplateError> {
-    ShellLine::new(parse(text, axes)?).map_err(|refusal| {
+/// Parses a shell script. Each value is quoted to suit its context in the script, and a placeholder that cannot be
+/// quoted safely is an error.
+pub(super) fn parse_shell(text: &str, scope: &TemplateScope<'_>) -> Result<ShellTemplate, TemplateError> {
+    ShellTemplate::new(parse(text, scope)?).map_err(|error| {
         TemplateError::new(
-            TemplateProblem::Unquotable { number: refusal.place + 1 },
-            refusal.reason.replace("v={}", "v={…}"),
+            TemplateErrorKind::Unquotable { number: error.index + 1 },
+            error.reason.replace("v={}", "v={…}"),
         )
     })
 }
 
-/// Returns the length of a `{…}` with all that is nested in it, or of the whole text if it isn't closed.
-fn closing(text: &str) -> usize {
+/// Returns the length of the balanced `{…}` at the start of `text`, or the length of `text` if the brace is never
+/// closed.
+fn braced_len(text: &str) -> usize {
     let mut depth = 0_u32;
-    for (at, byte) in text.bytes().enumerate() {
+    for (offset, byte) in text.bytes().enumerate() {
         match byte {
             b'{' => depth += 1,
-            b'}' if depth == 1 => return at + 1,
+            b'}' if depth == 1 => return offset + 1,
             b'}' => depth -= 1,
             _ => {}
         }
@@ -93,105 +103,114 @@ fn closing(text: &str) -> usize {
     text.len()
 }
 
-/// Parses the replacement string that a text begins with, and returns it with its length; `None` for a brace that stays.
-fn hole(text: &str, axes: &AxisNames<'_>) -> Result<Option<(Hole, usize)>, TemplateError> {
+/// Parses the placeholder at the start of `text`, and returns it with its length. Returns `None` if the brace is
+/// literal text.
+fn parse_placeholder(text: &str, scope: &TemplateScope<'_>) -> Result<Option<(Placeholder, usize)>, TemplateError> {
     let Some(inner) = text.strip_prefix('{').and_then(|rest| rest.split_once('}')).map(|(inner, _)| inner) else {
         return Ok(None);
     };
     let length = inner.len() + 2;
     if inner == "#" {
-        return Ok(Some((Hole::Number, length)));
+        return Ok(Some((Placeholder::TaskNumber, length)));
     }
-    if let Some(hole) = of_services(inner, axes)? {
-        return Ok(Some((hole, length)));
+    if let Some(placeholder) = parse_service_placeholder(inner, scope)? {
+        return Ok(Some((placeholder, length)));
     }
     let name_end = inner.find(|c: char| !(c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_'));
-    let (name, rest) = inner.split_at(name_end.unwrap_or(inner.len()));
-    let is_name = name.starts_with(|c: char| c.is_ascii_lowercase());
-    let refuse = |near: Option<String>| {
-        let near = near.map(|near| format!("did you mean {{{near}}}? if not, ")).unwrap_or_default();
+    let (name, modifier) = inner.split_at(name_end.unwrap_or(inner.len()));
+    let is_valid_name = name.starts_with(|c: char| c.is_ascii_lowercase());
+    let unknown_axis_error = |suggestion: Option<String>| {
+        let suggestion =
+            suggestion.map(|suggestion| format!("did you mean {{{suggestion}}}? if not, ")).unwrap_or_default();
         TemplateError::new(
-            TemplateProblem::UnknownAxis(shorten(inner)),
-            format!("{near}use {{{{{inner}}}}} for literal braces"),
+            TemplateErrorKind::UnknownAxis(shorten(inner)),
+            format!("{suggestion}use {{{{{inner}}}}} for literal braces"),
         )
     };
-    let Some((part, width)) = form(rest).filter(|_| is_name) else {
-        return match meant(inner, &axes.names) {
-            Some(near) if !axes.forgives => Err(refuse(Some(near))),
+    let Some((part, width)) = parse_modifier(modifier).filter(|_| is_valid_name) else {
+        return match suggest_placeholder(inner, &scope.axes) {
+            Some(suggestion) if !scope.is_lenient => Err(unknown_axis_error(Some(suggestion))),
             _ => Ok(None),
         };
     };
-    let Some(axis) = axes.names.iter().position(|axis| *axis == name) else {
-        return Err(refuse(nearest(name, axes.names.iter().copied()).map(str::to_owned)));
+    let Some(axis) = scope.axes.iter().position(|axis| *axis == name) else {
+        return Err(unknown_axis_error(closest_match(name, scope.axes.iter().copied()).map(str::to_owned)));
     };
-    Ok(Some((Hole::Values { which: Which::At(axis), part, width }, length)))
+    Ok(Some((Placeholder::Values { selector: ValueSelector::At(axis), part, width }, length)))
 }
 
-/// Parses what a text in braces says of services. None: it says nothing of them, or the file has none.
-fn of_services(inner: &str, axes: &AxisNames<'_>) -> Result<Option<Hole>, TemplateError> {
-    let has_none = |what, name: &str, there: Vec<&str>| {
-        let near = nearest(name, there.iter().copied()).map(|near| format!("did you mean '{near}'? if not, "));
-        let hint = format!("{}use {{{{{inner}}}}} for literal braces", near.unwrap_or_default());
-        TemplateError::new(TemplateProblem::Unknown { what, name: shorten(name) }, hint)
+/// Parses the text between braces as a service, port or address placeholder.
+///
+/// Returns `None` if the text is none of these, or if the file defines no services.
+fn parse_service_placeholder(inner: &str, scope: &TemplateScope<'_>) -> Result<Option<Placeholder>, TemplateError> {
+    let unknown_name_error = |subject, name: &str, candidates: Vec<&str>| {
+        let suggestion = closest_match(name, candidates.iter().copied())
+            .map(|suggestion| format!("did you mean '{suggestion}'? if not, "));
+        let hint = format!("{}use {{{{{inner}}}}} for literal braces", suggestion.unwrap_or_default());
+        TemplateError::new(TemplateErrorKind::Unknown { subject, name: shorten(name) }, hint)
     };
-    if let Some(ports) = axes.ports {
+    if let Some(ports) = scope.ports {
         if inner == "address" {
-            return Ok(Some(Hole::Address));
+            return Ok(Some(Placeholder::Address));
         }
         if let Some(port) = inner.strip_prefix("port.") {
-            return match ports.iter().any(|own| own == port) {
-                true => Ok(Some(Hole::Port(port.to_owned()))),
-                false => Err(has_none("port", port, ports.iter().map(String::as_str).collect())),
+            return match ports.iter().any(|declared| declared == port) {
+                true => Ok(Some(Placeholder::Port(port.to_owned()))),
+                false => Err(unknown_name_error("port", port, ports.iter().map(String::as_str).collect())),
             };
         }
     }
-    let services = axes.services.filter(|services| !services.is_empty());
-    if axes.ports.is_none() && services.is_some() && inner.starts_with("port.") {
+    let services = scope.services.filter(|services| !services.is_empty());
+    if scope.ports.is_none() && services.is_some() && inner.starts_with("port.") {
         let hint = format!("use {{service.NAME.PORT}}, or {{{{{inner}}}}} for literal braces");
-        return Err(TemplateError::new(TemplateProblem::PortOfJob, hint));
+        return Err(TemplateError::new(TemplateErrorKind::PortOutsideService, hint));
     }
-    let Some((services, named)) = services.zip(inner.strip_prefix("service.")) else { return Ok(None) };
-    let (name, port) = named.split_once('.').map_or((named, None), |(name, port)| (name, Some(port)));
+    let Some((services, reference)) = services.zip(inner.strip_prefix("service.")) else { return Ok(None) };
+    let (name, port) = reference.split_once('.').map_or((reference, None), |(name, port)| (name, Some(port)));
     let Some(ports) = services.get(name) else {
-        return Err(has_none("service", name, services.keys().map(String::as_str).collect()));
+        return Err(unknown_name_error("service", name, services.keys().map(String::as_str).collect()));
     };
     match port {
-        Some(port) if !ports.iter().any(|own| own == port) => {
-            Err(has_none("port", port, ports.iter().map(String::as_str).collect()))
+        Some(port) if !ports.iter().any(|declared| declared == port) => {
+            Err(unknown_name_error("port", port, ports.iter().map(String::as_str).collect()))
         }
-        port => Ok(Some(Hole::Service { name: name.to_owned(), port: port.map(str::to_owned) })),
+        port => Ok(Some(Placeholder::Service { name: name.to_owned(), port: port.map(str::to_owned) })),
     }
 }
 
-/// Guesses which axis was meant by a text that isn't written as one, such as `City`, ` city `, `n:4` or `n:04d`. A text with other words in
-/// it isn't looked at, since shells and awk have braces of their own.
-fn meant(inner: &str, axes: &[&str]) -> Option<String> {
-    let word = inner.trim();
-    let name_end = word.find(|c: char| !(c.is_ascii_alphanumeric() || c == '_' || c == '-')).unwrap_or(word.len());
-    let (name, rest) = word.split_at(name_end);
-    let folded = name.to_ascii_lowercase().replace('-', "_");
-    let near = || nearest(name, axes.iter().copied()).filter(|_| word.len() == inner.len() && folded != name);
-    let axis = axes.iter().copied().find(|axis| *axis == folded).or_else(near)?;
-    let rest = rest.trim();
-    if form(rest).is_some() {
-        return Some(format!("{axis}{rest}"));
+/// Suggests the intended placeholder for a malformed one, such as `{City}`, `{ city }`, `{n:4}` or `{n:04d}`.
+///
+/// Returns `None` if the braces contain additional words, because they are then likely to be shell or awk syntax.
+fn suggest_placeholder(inner: &str, axes: &[&str]) -> Option<String> {
+    let trimmed = inner.trim();
+    let name_end =
+        trimmed.find(|c: char| !(c.is_ascii_alphanumeric() || c == '_' || c == '-')).unwrap_or(trimmed.len());
+    let (name, modifier) = trimmed.split_at(name_end);
+    let normalized = name.to_ascii_lowercase().replace('-', "_");
+    let closest_axis =
+        || closest_match(name, axes.iter().copied()).filter(|_| trimmed.len() == inner.len() && normalized != name);
+    let axis = axes.iter().copied().find(|axis| *axis == normalized).or_else(closest_axis)?;
+    let modifier = modifier.trim();
+    if parse_modifier(modifier).is_some() {
+        return Some(format!("{axis}{modifier}"));
     }
-    let width: usize = rest.strip_prefix(':')?.trim_end_matches('d').parse().ok()?;
+    let width: usize = modifier.strip_prefix(':')?.trim_end_matches('d').parse().ok()?;
     (2..=MAX_WIDTH).contains(&width).then(|| format!("{axis}:0{width}"))
 }
 
-/// Parses what follows an axis's name: the part of the value, and the length to fill it up to.
-fn form(rest: &str) -> Option<(Part, usize)> {
-    if let Some(width) = rest.strip_prefix(":0") {
+/// Parses the modifier that follows an axis name. Returns the selected part of the path, and the width to zero-pad it
+/// to.
+fn parse_modifier(modifier: &str) -> Option<(PathPart, usize)> {
+    if let Some(width) = modifier.strip_prefix(":0") {
         let width = width.parse().ok().filter(|width| (1..=MAX_WIDTH).contains(width))?;
-        return Some((Part::Whole, width));
+        return Some((PathPart::Full, width));
     }
-    let part = match rest {
-        "" => Part::Whole,
-        "." => Part::WithoutExtension,
-        "/" => Part::BaseName,
-        "//" => Part::Folder,
-        "/." => Part::BaseNameWithoutExtension,
+    let part = match modifier {
+        "" => PathPart::Full,
+        "." => PathPart::WithoutExtension,
+        "/" => PathPart::BaseName,
+        "//" => PathPart::Directory,
+        "/." => PathPart::BaseNameWithoutExtension,
         _ => return None,
     };
     Some((part, 0))
@@ -203,17 +222,17 @@ mod tests {
 
     use super::*;
 
-    fn axes() -> AxisNames<'static> {
-        AxisNames { names: vec!["n", "wav"], ..AxisNames::default() }
+    fn scope() -> TemplateScope<'static> {
+        TemplateScope { axes: vec!["n", "wav"], ..TemplateScope::default() }
     }
 
-    fn text(text: &str) -> String {
+    fn expand(text: &str) -> String {
         let values = [b"7".to_vec(), b"snd/a.b.wav".to_vec()];
-        String::from_utf8(parse(text, &axes()).unwrap().text(&values, 5)).unwrap()
+        String::from_utf8(parse(text, &scope()).unwrap().expand_text(&values, 5)).unwrap()
     }
 
     #[test]
-    fn axes_are_filled_in_and_other_braces_stay() {
+    fn substitutes_axes_and_keeps_other_braces() {
         for (template, expected) in [
             ("{n}-{n:04}-{#}", "7-0007-5"),
             ("{wav} {wav.} {wav/} {wav//} {wav/.}", "snd/a.b.wav snd/a.b a.b.wav snd a.b"),
@@ -223,30 +242,30 @@ mod tests {
             ("{} {1} { print n } {n++} {wave,n}", "{} {1} { print n } {n++} {wave,n}"),
             ("{n:1} {n:0} {n!}", "{n:1} {n:0} {n!}"),
         ] {
-            assert_eq!(text(template), expected, "{template}");
+            assert_eq!(expand(template), expected, "{template}");
         }
     }
 
     #[test]
-    fn negative_numbers_are_padded_after_their_sign() {
-        let template = parse("{n:04}", &axes()).unwrap();
-        assert_eq!(template.text(&[b"-5".to_vec(), Vec::new()], 1), b"-005");
+    fn negative_numbers_are_padded_after_sign() {
+        let template = parse("{n:04}", &scope()).unwrap();
+        assert_eq!(template.expand_text(&[b"-5".to_vec(), Vec::new()], 1), b"-005");
     }
 
     #[test]
-    fn a_word_that_is_no_axis_is_refused_with_the_way_out() {
-        let refusal = parse("{wave}", &axes()).unwrap_err().to_string();
+    fn unknown_axis_is_rejected_with_hint() {
+        let error = parse("{wave}", &scope()).unwrap_err().to_string();
         assert_eq!(
-            refusal,
+            error,
             "'{wave}' is not an axis of this job: did you mean {wav}? if not, use {{wave}} for literal braces"
         );
-        let refusal = parse("{frame:04}", &axes()).unwrap_err().to_string();
-        assert_eq!(refusal, "'{frame:04}' is not an axis of this job: use {{frame:04}} for literal braces");
+        let error = parse("{frame:04}", &scope()).unwrap_err().to_string();
+        assert_eq!(error, "'{frame:04}' is not an axis of this job: use {{frame:04}} for literal braces");
     }
 
     #[test]
-    fn what_only_looks_like_an_axis_is_refused_with_what_was_meant() {
-        for (text, meant) in [
+    fn malformed_placeholder_is_rejected_with_suggestion() {
+        for (text, suggestion) in [
             ("{WAV}", "{wav}"),
             ("{ wav }", "{wav}"),
             ("{Wave}", "{wav}"),
@@ -255,34 +274,34 @@ mod tests {
             ("{n:4}", "{n:04}"),
             ("{n:03d}", "{n:03}"),
         ] {
-            let refusal = parse(text, &axes()).unwrap_err().to_string();
+            let error = parse(text, &scope()).unwrap_err().to_string();
             assert!(
-                refusal.contains(&format!("did you mean {meant}? if not, use {{{text}}} for literal braces")),
-                "{refusal}"
+                error.contains(&format!("did you mean {suggestion}? if not, use {{{text}}} for literal braces")),
+                "{error}"
             );
-            assert!(parse(meant, &axes()).is_ok() && parse(&format!("{{{text}}}"), &axes()).is_ok());
-            let forgiving = AxisNames { forgives: true, ..axes() };
-            assert_eq!(parse(text, &forgiving).unwrap().text(&[], 1), text.as_bytes());
+            assert!(parse(suggestion, &scope()).is_ok() && parse(&format!("{{{text}}}"), &scope()).is_ok());
+            let lenient_scope = TemplateScope { is_lenient: true, ..scope() };
+            assert_eq!(parse(text, &lenient_scope).unwrap().expand_text(&[], 1), text.as_bytes());
         }
     }
 
     #[test]
-    fn values_in_a_line_of_sh_are_quoted_by_their_place() {
-        let line = parse_shell("echo {n} \"{wav}\" '{wav}' ${{x}}", &axes()).unwrap();
+    fn shell_values_are_quoted_for_their_context() {
+        let script = parse_shell("echo {n} \"{wav}\" '{wav}' ${{x}}", &scope()).unwrap();
         let values = [b"it's".to_vec(), b"a b".to_vec()];
-        assert_eq!(line.word(&values, 1).text, br#"echo 'it'\''s' ""'a b'"" 'a b' ${x}"#);
-        assert!(parse_shell("echo `echo {n}`", &axes()).unwrap_err().to_string().contains("inside backticks"));
+        assert_eq!(script.expand(&values, 1).text, br#"echo 'it'\''s' ""'a b'"" 'a b' ${x}"#);
+        assert!(parse_shell("echo `echo {n}`", &scope()).unwrap_err().to_string().contains("inside backticks"));
     }
 
     proptest! {
         #[test]
-        fn no_text_makes_it_panic(text in "[ -~{}$#:0-9nwav./]{0,40}") {
+        fn arbitrary_text_does_not_panic(text in "[ -~{}$#:0-9nwav./]{0,40}") {
             let values = [b"1".to_vec(), b"a/b.c".to_vec()];
-            if let Ok(template) = parse(&text, &axes()) {
-                template.text(&values, 1);
+            if let Ok(template) = parse(&text, &scope()) {
+                template.expand_text(&values, 1);
             }
-            if let Ok(template) = parse_shell(&text, &axes()) {
-                template.word(&values, 1);
+            if let Ok(template) = parse_shell(&text, &scope()) {
+                template.expand(&values, 1);
             }
         }
     }

@@ -1,192 +1,199 @@
-//! Tests of the contract's own example, and of the refusals of each rule.
+//! Tests for parsing batch files, and for each validation error.
 
 use std::time::Duration;
 
-use titan_manager::Capacity;
+use titan_manager::WorkerCapacity;
 
 use super::*;
 
-const FILM: &str = include_str!("example.toml");
+const EXAMPLE_FILE: &str = include_str!("example.toml");
 
-fn folder() -> tempfile::TempDir {
-    let folder = tempfile::tempdir().unwrap();
-    std::fs::create_dir(folder.path().join("sound")).unwrap();
+/// Creates a temporary directory with the files that [`EXAMPLE_FILE`] refers to.
+fn project_dir() -> tempfile::TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::create_dir(dir.path().join("sound")).unwrap();
     for name in ["sound/b.wav", "sound/a.wav", "stamp.sh"] {
-        std::fs::write(folder.path().join(name), "").unwrap();
+        std::fs::write(dir.path().join(name), "").unwrap();
     }
-    std::fs::write(folder.path().join("langs.txt"), "en\n\nde\nfr").unwrap();
-    folder
+    std::fs::write(dir.path().join("langs.txt"), "en\n\nde\nfr").unwrap();
+    dir
 }
 
-fn read_text_in(folder: &Path, text: &str) -> Result<BatchFile, String> {
-    parse(&folder.join("b.toml"), "b.toml", text, &Surroundings::default()).map_err(|error| error.to_string())
+fn parse_in(dir: &Path, text: &str) -> Result<BatchFile, String> {
+    parse(&dir.join("b.toml"), "b.toml", text, &BatchFileContext::default()).map_err(|error| error.to_string())
 }
 
-/// Returns the messages for a text that must be refused.
-fn refused(text: &str) -> String {
-    let folder = folder();
-    match read_text_in(folder.path(), text) {
-        Ok(_) => panic!("nothing is wrong with: {text}"),
+/// Parses a batch file that must be invalid, and returns the error report.
+fn parse_error(text: &str) -> String {
+    let dir = project_dir();
+    match parse_in(dir.path(), text) {
+        Ok(_) => panic!("expected an error for: {text}"),
         Err(error) => error,
     }
 }
 
 #[track_caller]
-fn assert_refused(text: &str, said: &str) {
-    let error = refused(text);
-    assert!(error.contains(said), "no '{said}' in:\n{error}");
+fn assert_rejected(text: &str, expected: &str) {
+    let error = parse_error(text);
+    assert!(error.contains(expected), "expected '{expected}' in:\n{error}");
 }
 
 #[test]
-fn the_example_of_the_contract_is_read() {
-    let folder = folder();
-    let file = read_text_in(folder.path(), FILM).unwrap();
+fn parses_example_file() {
+    let dir = project_dir();
+    let file = parse_in(dir.path(), EXAMPLE_FILE).unwrap();
     let counts: Vec<(&str, u64)> =
         file.entries.iter().map(|entry| (entry.job.name.as_str(), entry.array().count())).collect();
     assert_eq!(counts, [("frame", 120), ("stamp", 120), ("sound", 12), ("join", 1)]);
     let sound = &file.entries[2];
-    let value =
+    let task_values =
         |index| sound.array().values(index).iter().map(|value| String::from_utf8_lossy(value).into_owned()).collect();
-    let first: Vec<String> = value(0);
-    let last: Vec<String> = value(11);
+    let first: Vec<String> = task_values(0);
+    let last: Vec<String> = task_values(11);
     assert_eq!(first, ["sound/a.wav", "44100", "en"]);
     assert_eq!(last, ["sound/b.wav", "48000", "fr"]);
     let join = &file.entries[3].job;
-    assert_eq!(join.after.iter().map(|after| (after.job.0, after.each)).collect::<Vec<_>>(), [(1, false), (2, false)]);
+    assert_eq!(
+        join.dependencies.iter().map(|dependency| (dependency.job.0, dependency.is_per_task)).collect::<Vec<_>>(),
+        [(1, false), (2, false)]
+    );
     assert_eq!((join.request.cpus, join.retries, join.timeout), (4, Some(1), Some(Duration::from_secs(600))));
 }
 
 /// Returns the values of the first axis of the first job.
-fn values(file: &BatchFile) -> Vec<String> {
+fn first_axis_values(file: &BatchFile) -> Vec<String> {
     let array = file.entries[0].array();
     (0..array.count() as u32).map(|index| String::from_utf8(array.values(index).swap_remove(0)).unwrap()).collect()
 }
 
 #[test]
-fn numbers_of_a_set_are_the_text_that_was_written() {
+fn axis_numbers_are_kept_verbatim() {
     let text = "[[job]]\nname = 'a'\nshell = 'x {v}'\narray = { v = [3.9, 3.10, 1e-3, 0x1F, 1_000, +5, '007'] }";
-    let file = read_text_in(Path::new("."), text).unwrap();
-    assert_eq!(values(&file), ["3.9", "3.10", "1e-3", "0x1F", "1000", "+5", "007"]);
+    let file = parse_in(Path::new("."), text).unwrap();
+    assert_eq!(first_axis_values(&file), ["3.9", "3.10", "1e-3", "0x1F", "1000", "+5", "007"]);
 }
 
 #[test]
-fn a_batch_of_titan_0_1_0_has_the_numbers_that_it_began_with() {
+fn legacy_batch_keeps_normalized_numbers() {
     let text = "[[job]]\nname = 'a'\nshell = 'x {v} {w}'\narray = { v = [3.9, 3.10], w = { lines = 'gone' } }";
-    let sets = [vec![b"w".to_vec()]].into();
-    let recorded = RecordedFile { path: b"b.toml".to_vec(), text: text.to_owned(), sets };
-    let surroundings = Surroundings { recorded: Some(recorded), ..Surroundings::default() };
-    let file = parse(Path::new("b.toml"), "b.toml", text, &surroundings).unwrap();
-    assert_eq!(values(&file), ["3.9", "3.1"]);
+    let external_axes = [vec![b"w".to_vec()]].into();
+    let legacy_file = LegacyBatchFile { path: b"b.toml".to_vec(), text: text.to_owned(), external_axes };
+    let context = BatchFileContext { legacy_file: Some(legacy_file), ..BatchFileContext::default() };
+    let file = parse(Path::new("b.toml"), "b.toml", text, &context).unwrap();
+    assert_eq!(first_axis_values(&file), ["3.9", "3.1"]);
 }
 
 #[test]
-fn a_batch_that_was_accepted_once_is_gone_on_with() {
+fn legacy_batch_skips_newer_checks() {
     let text = "[[job]]\nname = 'a'\nshell = 'x {N} { n }'\narray = { n = [1] }\ntimeout = 0\nmemory = 16";
-    for said in ["did you mean {n}?", "would expire immediately", "too little memory to run a program"] {
-        assert_refused(text, said);
+    for expected in ["did you mean {n}?", "would expire immediately", "too little memory to run a program"] {
+        assert_rejected(text, expected);
     }
-    let recorded = Some(RecordedFile { text: text.to_owned(), ..RecordedFile::default() });
-    let surroundings = Surroundings { recorded, ..Surroundings::default() };
-    let file = parse(Path::new("b.toml"), "b.toml", text, &surroundings).unwrap();
+    let legacy_file = Some(LegacyBatchFile { text: text.to_owned(), ..LegacyBatchFile::default() });
+    let context = BatchFileContext { legacy_file, ..BatchFileContext::default() };
+    let file = parse(Path::new("b.toml"), "b.toml", text, &context).unwrap();
     assert_eq!((file.entries[0].job.timeout, file.entries[0].job.request.memory_bytes), (Some(Duration::ZERO), 16));
 }
 
 #[test]
-fn what_the_home_is_to_a_path_here_is_known() {
-    let home = folder();
+fn tilde_expands_in_local_paths() {
+    let home = project_dir();
     let text = "base = '~/'\n[[job]]\nname = 'a'\nshell = 'x {w} {l}'\nstdin = '~/langs.txt'\n\
                 array = { w = { glob = '~/sound/*.wav' }, l = { lines = '~/langs.txt' } }\ninputs = ['~/./sound/a.wav']\n";
-    let surroundings = Surroundings { home: Some(home.path().to_owned()), ..Surroundings::default() };
-    let file = parse(Path::new("b.toml"), "b.toml", text, &surroundings).unwrap();
+    let context = BatchFileContext { home: Some(home.path().to_owned()), ..BatchFileContext::default() };
+    let file = parse(Path::new("b.toml"), "b.toml", text, &context).unwrap();
     assert_eq!(file.entries[0].array().count(), 6);
-    assert_eq!(values(&file)[0], home.path().join("sound/a.wav").display().to_string());
-    let crate::batch::Stdin::File(stdin) = &file.entries[0].job.stdin else { panic!("it has a stdin") };
-    let stdin = stdin.text(&[], 1);
+    assert_eq!(first_axis_values(&file)[0], home.path().join("sound/a.wav").display().to_string());
+    let crate::batch::StdinSpec::File(stdin) = &file.entries[0].job.stdin else {
+        panic!("expected stdin to be a file")
+    };
+    let stdin = stdin.expand_text(&[], 1);
     assert_eq!(String::from_utf8(stdin).unwrap(), home.path().join("langs.txt").display().to_string());
 }
 
 #[test]
-fn values_of_a_file_are_the_same_however_it_was_saved() {
-    let folder = folder();
+fn lines_axis_normalizes_encoding_and_line_endings() {
+    let dir = project_dir();
     let text = "[[job]]\nname = 'a'\nshell = 'x {v}'\narray = { v = { lines = 'v.txt' } }";
     let utf16 = |text: &str| text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>();
-    for saved in [
+    for contents in [
         "größe\nb c\n".into(),
         "größe\r\n\r\nb c".into(),
         "\u{feff}größe\rb c\r".into(),
         "größe\u{a0}\n\u{a0}\n\u{200b}b c\n".into(),
         utf16("\u{feff}größe\r\nb c\r\n"),
     ] {
-        std::fs::write(folder.path().join("v.txt"), &saved).unwrap();
-        assert_eq!(values(&read_text_in(folder.path(), text).unwrap()), ["größe", "b c"], "{saved:?}");
+        std::fs::write(dir.path().join("v.txt"), &contents).unwrap();
+        assert_eq!(first_axis_values(&parse_in(dir.path(), text).unwrap()), ["größe", "b c"], "{contents:?}");
     }
-    std::fs::write(folder.path().join("v.txt"), utf16("a\nb\n")).unwrap();
-    let refusal = read_text_in(folder.path(), text).unwrap_err();
-    assert!(refusal.contains("v.txt contains a NUL byte") && refusal.contains("save the file as UTF-8"), "{refusal}");
+    std::fs::write(dir.path().join("v.txt"), utf16("a\nb\n")).unwrap();
+    let error = parse_in(dir.path(), text).unwrap_err();
+    assert!(error.contains("v.txt contains a NUL byte") && error.contains("save the file as UTF-8"), "{error}");
 }
 
 #[test]
-fn a_folder_to_run_in_has_to_be_there() {
-    assert_refused(
+fn workdir_and_base_directory_must_exist() {
+    assert_rejected(
         "[[job]]\nname = 'a'\nshell = 'x'\nworkdir = '/no/where'",
         "working directory /no/where does not exist",
     );
-    assert_refused("base = 'no'\n[[job]]\nname = 'a'\nshell = 'x'", "/no does not exist");
-    let made = "[[job]]\nname = 'm'\nshell = 'mkdir w'\n[[job]]\nname = 'a'\nshell = 'x'\nworkdir = 'w'\nafter = ['m']";
-    read_text_in(folder().path(), made).unwrap();
+    assert_rejected("base = 'no'\n[[job]]\nname = 'a'\nshell = 'x'", "/no does not exist");
+    let created_by_dependency =
+        "[[job]]\nname = 'm'\nshell = 'mkdir w'\n[[job]]\nname = 'a'\nshell = 'x'\nworkdir = 'w'\nafter = ['m']";
+    parse_in(project_dir().path(), created_by_dependency).unwrap();
 }
 
 #[test]
-fn jobs_come_after_those_that_they_wait_for() {
+fn jobs_are_sorted_topologically() {
     let text = "[[job]]\nname = 'z'\nshell = 'x'\nafter = ['a']\n[[job]]\nname = 'a'\nshell = 'x'\n";
-    let file = read_text_in(Path::new("."), text).unwrap();
+    let file = parse_in(Path::new("."), text).unwrap();
     assert_eq!(file.entries.iter().map(|entry| entry.job.name.as_str()).collect::<Vec<_>>(), ["a", "z"]);
-    assert_eq!(file.entries[1].job.after[0].job.0, 0);
+    assert_eq!(file.entries[1].job.dependencies[0].job.0, 0);
 }
 
-/// Reading ends soon, because the work doesn't grow with the square of the number of jobs.
+/// This test would be very slow if validation were quadratic in the number of jobs.
 #[test]
-fn a_long_chain_of_jobs_is_read() {
+fn parses_long_dependency_chain() {
     let job = |number: u32| {
         let after = if number == 0 { String::new() } else { format!("after = ['j{}']\n", number - 1) };
         format!("[[job]]\nname = 'j{number}'\nshell = 'true'\n{after}inputs = ['stamp.sh']\noutputs = ['o{number}']\n")
     };
     let text: String = (0..2_000).map(job).collect();
-    let file = read_text_in(folder().path(), &text).unwrap();
+    let file = parse_in(project_dir().path(), &text).unwrap();
     assert_eq!(file.entries.len(), 2_000);
 }
 
 #[test]
-fn a_job_has_one_thing_to_run() {
-    assert_refused("[[job]]\nname = 'a'", "job has nothing to run");
-    assert_refused("[[job]]\nname = 'a'\nshell = 'x'\ncommand = ['x']", "command and shell cannot be used together");
-    assert_refused("[[job]]\nname = 'a'\ncommand = []", "command must start with a program");
-    assert_refused("[[job]]\nname = 'a'\nshell = 'x'\nparams = {}", "'params' requires a kernel");
+fn job_needs_exactly_one_command_or_kernel() {
+    assert_rejected("[[job]]\nname = 'a'", "job has nothing to run");
+    assert_rejected("[[job]]\nname = 'a'\nshell = 'x'\ncommand = ['x']", "command and shell cannot be used together");
+    assert_rejected("[[job]]\nname = 'a'\ncommand = []", "command must start with a program");
+    assert_rejected("[[job]]\nname = 'a'\nshell = 'x'\nparams = {}", "'params' requires a kernel");
 }
 
 #[test]
-fn a_kernels_job_is_checked_against_the_kernel() {
-    assert_refused("[[job]]\nname = 'a'\nkernel = 'mandelbort'", "did you mean 'mandelbrot'?");
+fn kernel_job_is_validated_against_kernel() {
+    assert_rejected("[[job]]\nname = 'a'\nkernel = 'mandelbort'", "did you mean 'mandelbrot'?");
     let text = "[[job]]\nname = 'a'\nkernel = 'mandelbrot'\nparams = { widht = 1 }\noutputs = ['x']";
-    assert_refused(text, "did you mean 'width'?");
-    assert_refused("[[job]]\nname = 'a'\nkernel = 'mandelbrot'", "must have exactly one output, but this job has 0");
-    assert_refused(
+    assert_rejected(text, "did you mean 'width'?");
+    assert_rejected("[[job]]\nname = 'a'\nkernel = 'mandelbrot'", "must have exactly one output, but this job has 0");
+    assert_rejected(
         "[[job]]\nname = 'a'\nkernel = 'noop'\noutputs = ['x']",
         "cannot use the noop kernel in a batch file",
     );
 }
 
 #[test]
-fn names_are_letters_and_digits_and_differ() {
-    assert_refused("[[job]]\nname = '1a'\nshell = 'x'", "'1a' is not a valid job name");
-    assert_refused("[[job]]\nname = 'a'\nshell = 'x'\n[[job]]\nname = 'a'\nshell = 'y'", "duplicate job name 'a'");
-    assert_refused("[[job]]\nshell = 'x'", "job has no name");
+fn job_names_must_be_valid_and_unique() {
+    assert_rejected("[[job]]\nname = '1a'\nshell = 'x'", "'1a' is not a valid job name");
+    assert_rejected("[[job]]\nname = 'a'\nshell = 'x'\n[[job]]\nname = 'a'\nshell = 'y'", "duplicate job name 'a'");
+    assert_rejected("[[job]]\nshell = 'x'", "job has no name");
 }
 
 #[test]
-fn sets_that_make_no_sense_are_refused() {
-    let job = |set: &str| format!("[[job]]\nname = 'a'\nshell = 'x {{n}}'\narray = {{ n = {set} }}");
-    for (set, said) in [
+fn invalid_axes_are_rejected() {
+    let job = |axis: &str| format!("[[job]]\nname = 'a'\nshell = 'x {{n}}'\narray = {{ n = {axis} }}");
+    for (axis, expected) in [
         ("5", "an axis must be an array or a table"),
         ("[[1]]", "an axis value must be a string or a number"),
         ("{}", "exactly one of these keys: range"),
@@ -199,164 +206,173 @@ fn sets_that_make_no_sense_are_refused() {
         ("{ lines = 'none' }", "cannot read none"),
         ("{ rnage = [1, 2] }", "did you mean 'range'?"),
     ] {
-        assert_refused(&job(set), said);
+        assert_rejected(&job(axis), expected);
     }
-    assert_refused("[[job]]\nname = 'a'\nshell = 'x'\narray = { N = [1] }", "'N' is not a valid axis name");
+    assert_rejected("[[job]]\nname = 'a'\nshell = 'x'\narray = { N = [1] }", "'N' is not a valid axis name");
     let linked = "[[job]]\nname = 'a'\nshell = 'x'\nlink = true\narray = { n = [1], m = [1, 2] }";
-    assert_refused(linked, "linked axes must have the same length: n has 1, m has 2");
+    assert_rejected(linked, "linked axes must have the same length: n has 1, m has 2");
 }
 
 #[test]
-fn what_waits_and_what_is_waited_for_must_fit() {
-    let two = |after: &str| {
+fn invalid_dependencies_are_rejected() {
+    let two_jobs = |after: &str| {
         format!("[[job]]\nname = 'a'\nshell = 'x'\narray = {{ n = [1, 2] }}\n[[job]]\nname = 'b'\nshell = 'y'\n{after}")
     };
-    assert_refused(&two("after = ['aa']"), "unknown job 'aa'");
-    assert_refused(&two("after = [{ job = 'a', each = true }]"), "'a' has 2 tasks and 'b' has 1");
-    assert_refused(&two("after = [{ job = 'a', when = 'soon' }]"), "unknown condition");
-    assert_refused(&two("after = [{ each = true }]"), "a dependency must name a job");
+    assert_rejected(&two_jobs("after = ['aa']"), "unknown job 'aa'");
+    assert_rejected(&two_jobs("after = [{ job = 'a', each = true }]"), "'a' has 2 tasks and 'b' has 1");
+    assert_rejected(&two_jobs("after = [{ job = 'a', when = 'soon' }]"), "unknown condition");
+    assert_rejected(&two_jobs("after = [{ each = true }]"), "a dependency must name a job");
     let cycle = "[[job]]\nname = 'a'\nshell = 'x'\nafter = ['b']\n[[job]]\nname = 'b'\nshell = 'x'\nafter = ['a']";
-    assert_refused(cycle, "dependency cycle: a after b after a");
-    assert_refused("[[job]]\nname = 'a'\nshell = 'x'\nafter = ['a']", "dependency cycle: a after a");
+    assert_rejected(cycle, "dependency cycle: a after b after a");
+    assert_rejected("[[job]]\nname = 'a'\nshell = 'x'\nafter = ['a']", "dependency cycle: a after a");
 }
 
 #[test]
-fn files_that_two_make_or_nobody_makes_are_refused() {
+fn duplicate_outputs_and_unavailable_inputs_are_rejected() {
     let array = "[[job]]\nname = 'a'\nshell = 'x {n}'\narray = { n = [1, 2] }\n";
-    assert_refused(&format!("{array}outputs = ['out']"), "task 1 of 'a' and task 2 of 'a' have the same output out");
-    let two = format!("{array}outputs = ['o{{n}}']\n[[job]]\nname = 'b'\nshell = 'y'\n");
-    assert_refused(&format!("{two}inputs = ['o1']"), "'o1' is produced by 'a', which is not a dependency of this job");
-    assert_refused(&format!("{two}inputs = ['o3']"), "'o3' does not exist, and no job produces it");
-    assert_refused(&format!("{two}inputs = ['/etc/passwd']"), "outside the current directory");
-    let folder = folder();
-    assert!(read_text_in(folder.path(), &format!("{two}inputs = ['o1', 'stamp.sh']\nafter = ['a']")).is_ok());
+    assert_rejected(&format!("{array}outputs = ['out']"), "task 1 of 'a' and task 2 of 'a' have the same output out");
+    let two_jobs = format!("{array}outputs = ['o{{n}}']\n[[job]]\nname = 'b'\nshell = 'y'\n");
+    assert_rejected(
+        &format!("{two_jobs}inputs = ['o1']"),
+        "'o1' is produced by 'a', which is not a dependency of this job",
+    );
+    assert_rejected(&format!("{two_jobs}inputs = ['o3']"), "'o3' does not exist, and no job produces it");
+    assert_rejected(&format!("{two_jobs}inputs = ['/etc/passwd']"), "outside the current directory");
+    let dir = project_dir();
+    assert!(parse_in(dir.path(), &format!("{two_jobs}inputs = ['o1', 'stamp.sh']\nafter = ['a']")).is_ok());
 }
 
 #[test]
-fn what_is_given_may_be_a_part_of_what_another_makes_or_hold_it() {
-    let made = "[[job]]\nname = 'a'\nshell = 'x {n}'\narray = { n = [1, 2] }\noutputs = ['e/{n}']\n";
-    let given = |keys: &str| format!("{made}[[job]]\nname = 'b'\nshell = 'y'\n{keys}");
-    let folder = folder();
+fn input_overlapping_output_requires_dependency() {
+    let producer = "[[job]]\nname = 'a'\nshell = 'x {n}'\narray = { n = [1, 2] }\noutputs = ['e/{n}']\n";
+    let with_consumer = |keys: &str| format!("{producer}[[job]]\nname = 'b'\nshell = 'y'\n{keys}");
+    let dir = project_dir();
     for keys in
         ["inputs = ['e/2/deep/file']", "inputs = ['e']", "inputs = ['e/*']", "stdin = 'e/1'", "inputs = ['./e//1']"]
     {
-        let waits = given(&format!("{keys}\nafter = ['a']"));
-        assert!(read_text_in(folder.path(), &waits).is_ok(), "{keys}: {:?}", read_text_in(folder.path(), &waits).err());
-        assert_refused(&given(keys), "is produced by 'a', which is not a dependency of this job");
+        let with_dependency = with_consumer(&format!("{keys}\nafter = ['a']"));
+        assert!(
+            parse_in(dir.path(), &with_dependency).is_ok(),
+            "{keys}: {:?}",
+            parse_in(dir.path(), &with_dependency).err()
+        );
+        assert_rejected(&with_consumer(keys), "is produced by 'a', which is not a dependency of this job");
     }
-    assert_refused(&given("stdin = 'nowhere'"), "'nowhere' does not exist, and no job produces it");
-    assert_refused(&given("outputs = ['./e//2']"), "have the same output e/2");
+    assert_rejected(&with_consumer("stdin = 'nowhere'"), "'nowhere' does not exist, and no job produces it");
+    assert_rejected(&with_consumer("outputs = ['./e//2']"), "have the same output e/2");
 }
 
 #[test]
-fn a_file_from_anywhere_gets_the_name_that_it_is_given_if_that_is_one() {
+fn mapped_input_must_stay_inside_task_directory() {
     let job =
         |to: &str| format!("[[job]]\nname = 'a'\nshell = 'x'\ninputs = [{{ from = '/etc/passwd', to = '{to}' }}]");
-    let folder = folder();
-    read_text_in(folder.path(), &job("h/osts")).unwrap();
+    let dir = project_dir();
+    parse_in(dir.path(), &job("h/osts")).unwrap();
     for to in ["../x", ".", "/x", ""] {
-        assert_refused(&job(to), "not a path inside the task directory");
+        assert_rejected(&job(to), "not a path inside the task directory");
     }
 }
 
 #[test]
-fn what_a_job_makes_itself_or_later_is_nothing_to_wait_for() {
-    let folder = folder();
-    let one = |keys: &str| format!("[[job]]\nname = 'b'\nshell = 'y'\n{keys}\n");
+fn own_and_downstream_outputs_require_no_dependency() {
+    let dir = project_dir();
+    let job_b = |keys: &str| format!("[[job]]\nname = 'b'\nshell = 'y'\n{keys}\n");
     for keys in [
         "inputs = ['*.txt']\noutputs = ['all.txt']",
         "inputs = ['langs.txt']\noutputs = ['langs.txt']",
         "inputs = ['sound']\noutputs = ['sound/out.csv']",
     ] {
-        read_text_in(folder.path(), &one(keys)).unwrap();
+        parse_in(dir.path(), &job_b(keys)).unwrap();
     }
-    let later = "[[job]]\nname = 'c'\nshell = 'z'\nafter = ['b']\noutputs = ['sound/sum.csv']\n";
-    read_text_in(folder.path(), &[&one("inputs = ['sound']"), later].concat()).unwrap();
-    let waits = "[[job]]\nname = 'a'\nshell = 'x {n}'\narray = { n = [1, 2] }\noutputs = ['r{n}.txt']\n";
+    let downstream = "[[job]]\nname = 'c'\nshell = 'z'\nafter = ['b']\noutputs = ['sound/sum.csv']\n";
+    parse_in(dir.path(), &[&job_b("inputs = ['sound']"), downstream].concat()).unwrap();
+    let upstream = "[[job]]\nname = 'a'\nshell = 'x {n}'\narray = { n = [1, 2] }\noutputs = ['r{n}.txt']\n";
+    // Repeat the check, because validation iterates over a hash map in random order.
     for _ in 0..20 {
         let keys = "after = ['a']\ninputs = ['*.txt']\noutputs = ['sum.txt']";
-        read_text_in(folder.path(), &[waits, &one(keys)].concat()).unwrap();
+        parse_in(dir.path(), &[upstream, &job_b(keys)].concat()).unwrap();
     }
 }
 
 #[test]
-fn a_file_of_values_without_end_is_refused() {
-    let job = |set: &str| format!("[[job]]\nname = 'a'\nshell = 'x'\narray = {{ n = {set} }}");
-    assert_refused(&job("{ lines = '/dev/zero' }"), "is larger than 512");
-    assert_refused(&job("[\"a\\u0000b\"]"), "a value cannot contain a NUL byte");
+fn oversized_lines_file_and_nul_values_are_rejected() {
+    let job = |axis: &str| format!("[[job]]\nname = 'a'\nshell = 'x'\narray = {{ n = {axis} }}");
+    assert_rejected(&job("{ lines = '/dev/zero' }"), "is larger than 512");
+    assert_rejected(&job("[\"a\\u0000b\"]"), "a value cannot contain a NUL byte");
 }
 
 #[test]
-fn every_cycle_is_told() {
+fn all_cycles_are_reported() {
     let job = |name: &str, after: &str| format!("[[job]]\nname = '{name}'\nshell = 'x'\nafter = ['{after}']\n");
     let text = [job("a", "b"), job("b", "a"), job("self", "self"), job("c", "d"), job("d", "c")].concat();
     for cycle in ["a after b after a", "self after self", "c after d after c"] {
-        assert_refused(&text, cycle);
+        assert_rejected(&text, cycle);
     }
 }
 
 #[test]
-fn a_program_that_lies_here_and_is_not_given_is_refused() {
+fn local_program_missing_from_inputs_is_rejected() {
     let job = |keys: &str| format!("[[job]]\nname = 'a'\ncommand = ['./stamp.sh']\n{keys}");
-    assert_refused(
+    assert_rejected(
         &job("outputs = ['x']"),
         "'./stamp.sh' is a local file, but tasks of 'a' run in scratch directories",
     );
-    let folder = folder();
+    let dir = project_dir();
     for keys in ["", "outputs = ['x']\ninputs = ['stamp.sh']", "outputs = ['x']\ninputs = ['*.sh']"] {
-        read_text_in(folder.path(), &job(keys)).unwrap();
+        parse_in(dir.path(), &job(keys)).unwrap();
     }
 }
 
 #[test]
-fn what_is_wrong_with_one_job_hides_nothing_of_others() {
+fn errors_in_one_job_do_not_hide_other_errors() {
     let text = "[[job]]\nname = 'a'\nshell = 'x'\nfoo = 1\noutputs = ['o']\n[[job]]\nname = 'b'\nshell = 'x {f}'\n\
                 array = { f = { glob = 'no*' } }\n[[job]]\nname = 'c'\nshell = 'x'\nafter = ['d']\n\
                 [[job]]\nname = 'd'\nshell = 'x'\nafter = ['c']\ninputs = ['o']\nworkdir = '/tmp'";
-    for words in
+    for expected in
         ["unknown key 'foo'", "no file matches no*", "dependency cycle: c after d", "declared files and a workdir"]
     {
-        assert_refused(text, words);
+        assert_rejected(text, expected);
     }
-    let folder = folder();
-    let told = read_text_in(folder.path(), text).unwrap_err().to_string();
-    assert!(!told.contains("is not an axis") && !told.contains("no job produces"), "{told}");
+    let dir = project_dir();
+    let error = parse_in(dir.path(), text).unwrap_err().to_string();
+    assert!(!error.contains("is not an axis") && !error.contains("no job produces"), "{error}");
 }
 
 #[test]
-fn more_tasks_than_anybody_means_need_a_yes() {
+fn huge_array_requires_confirmation() {
     let text = "[[job]]\nname = 'a'\nshell = 'x'\narray = { n = { range = [1, 4000] }, m = { range = [1, 4000] } }";
-    assert_refused(text, "pass --yes to confirm");
-    let yes = Surroundings { yes: true, ..Surroundings::default() };
-    assert!(parse(Path::new("b.toml"), "b.toml", text, &yes).is_ok());
+    assert_rejected(text, "pass --yes to confirm");
+    let confirmed = BatchFileContext { allows_large_jobs: true, ..BatchFileContext::default() };
+    assert!(parse(Path::new("b.toml"), "b.toml", text, &confirmed).is_ok());
 }
 
-fn host(name: &str, resources: &[(&str, u32)], labels: &[&str]) -> KnownHost {
+fn host(name: &str, resources: &[(&str, u32)], labels: &[&str]) -> StaticHostInfo {
     let resources = resources.iter().map(|(name, count)| ((*name).to_owned(), *count)).collect();
     let labels = labels.iter().map(|label| ((*label).to_owned(), String::new()));
     let labels = labels.chain([("name".to_owned(), name.to_owned())]).collect();
-    let capacity = Capacity { slots: 2, cores: 4, memory_bytes: 1 << 30, resources, labels, gpus: None, loan: None };
-    KnownHost { capacity, is_here: false }
+    let capacity =
+        WorkerCapacity { slots: 2, cores: 4, memory_bytes: 1 << 30, resources, labels, gpus: None, allocation: None };
+    StaticHostInfo { capacity, is_local: false }
 }
 
 #[test]
-fn a_request_that_no_host_can_meet_is_refused() {
+fn unsatisfiable_request_is_rejected() {
     let hosts = vec![host("one", &[("gpu", 2)], &[]), host("two", &[], &["audio"])];
-    let surroundings = Surroundings { hosts, ..Surroundings::default() };
+    let context = BatchFileContext { hosts, ..BatchFileContext::default() };
     let check = |keys: &str| {
         let text = format!("[[job]]\nname = 'a'\nshell = 'x'\n{keys}");
-        parse(Path::new("b.toml"), "b.toml", &text, &surroundings).map(drop).map_err(|error| error.to_string())
+        parse(Path::new("b.toml"), "b.toml", &text, &context).map(drop).map_err(|error| error.to_string())
     };
-    for (keys, refusals) in [
+    for (keys, expected) in [
         ("cpus = 64\nmemory = '1TiB'", &["no host has 64 cores", "no host has 1.0 TiB", "the largest host has 4"][..]),
         ("resources = { gpu = 3 }", &["no host has 3 of 'gpu'", "the largest host has 2"]),
         ("where = 'name=three'", &["no host has the required labels"]),
         ("resources = { gpu = 1 }\nwhere = 'audio'", &["no single host meets all requirements of job 'a'"]),
     ] {
         let error = check(keys).unwrap_err();
-        assert!(refusals.iter().all(|refusal| error.contains(refusal)), "{error}");
+        assert!(expected.iter().all(|message| error.contains(message)), "{error}");
     }
-    // The operating system of a host isn't known before the host is contacted.
+    // A remote host's operating system is unknown until the host is contacted, so an `os` constraint is accepted.
     for keys in ["cpus = 4\nmemory = '1GiB'", "where = 'os=linux,audio'", "where = '!audio'\nresources = { gpu = 2 }"] {
         assert_eq!(check(keys), Ok(()), "{keys}");
     }
@@ -367,9 +383,9 @@ fn service(keys: &str) -> String {
 }
 
 #[test]
-fn old_and_new_names_give_the_same_batch() {
-    let jobs = |text: &str| -> Vec<Job> {
-        read_text_in(Path::new("."), text).unwrap().entries.into_iter().map(|entry| entry.job).collect()
+fn aliases_are_equivalent_to_current_keys() {
+    let parse_jobs = |text: &str| -> Vec<Job> {
+        parse_in(Path::new("."), text).unwrap().entries.into_iter().map(|entry| entry.job).collect()
     };
     for (old, new, unset) in [
         ("enough = 2", "min_ready = 2", ""),
@@ -379,20 +395,20 @@ fn old_and_new_names_give_the_same_batch() {
         ("liveness = { tries = 9 }", "alive = { failure_threshold = 9 }", "liveness = {}"),
         ("restart = { most = 7 }", "restart = { max = 7 }", "restart = {}"),
     ] {
-        assert_eq!(jobs(&service(old)), jobs(&service(new)), "{new}");
-        assert_ne!(jobs(&service(new)), jobs(&service(unset)), "{new}");
+        assert_eq!(parse_jobs(&service(old)), parse_jobs(&service(new)), "{new}");
+        assert_ne!(parse_jobs(&service(new)), parse_jobs(&service(unset)), "{new}");
     }
-    let after = |when: &str| {
+    let jobs_with_condition = |when: &str| {
         let first = "[[job]]\nname = 'a'\nshell = 'x'\n";
-        jobs(&format!("{first}[[job]]\nname = 'b'\nshell = 'x'\nafter = [{{ job = 'a', when = '{when}' }}]"))
+        parse_jobs(&format!("{first}[[job]]\nname = 'b'\nshell = 'x'\nafter = [{{ job = 'a', when = '{when}' }}]"))
     };
-    assert_eq!(after("ended"), after("finished"));
-    assert_ne!(after("finished"), after("completed"));
+    assert_eq!(jobs_with_condition("ended"), jobs_with_condition("finished"));
+    assert_ne!(jobs_with_condition("finished"), jobs_with_condition("completed"));
 }
 
 #[test]
-fn a_key_and_its_alias_cannot_both_be_set() {
-    insta::assert_snapshot!(refused(&service("min_ready = 2\nenough = 2")), @"
+fn key_and_alias_cannot_both_be_set() {
+    insta::assert_snapshot!(parse_error(&service("min_ready = 2\nenough = 2")), @"
     error: both 'min_ready' and its alias 'enough' are set in [[service]]
      --> b.toml:7:1
       |
@@ -400,53 +416,53 @@ fn a_key_and_its_alias_cannot_both_be_set() {
       | ^^^^^^ remove 'enough'
       = note: the other key is on line 6
     ");
-    assert_refused(&service("restart = { most = 1, max = 1 }"), "both 'max' and its alias 'most' are set in restart");
+    assert_rejected(&service("restart = { most = 1, max = 1 }"), "both 'max' and its alias 'most' are set in restart");
 }
 
 #[test]
-fn only_new_names_are_suggested() {
-    assert_refused(&service("enuogh = 2"), "did you mean 'min_ready'?");
-    assert_refused(&service("restart = { other = 1 }"), "expected one of max, wait");
-    assert_refused(&service("alive = { other = 1 }"), "command, shell, interval, failure_threshold");
-    let listed = refused(&service("other = 1"));
-    assert!(listed.contains("min_ready") && !["enough", "alive", "keep"].iter().any(|old| listed.contains(old)));
+fn aliases_are_never_suggested() {
+    assert_rejected(&service("enuogh = 2"), "did you mean 'min_ready'?");
+    assert_rejected(&service("restart = { other = 1 }"), "expected one of max, wait");
+    assert_rejected(&service("alive = { other = 1 }"), "command, shell, interval, failure_threshold");
+    let error = parse_error(&service("other = 1"));
+    assert!(error.contains("min_ready") && !["enough", "alive", "keep"].iter().any(|old| error.contains(old)));
 }
 
 #[test]
-fn an_error_under_an_old_name_uses_that_name_and_its_location() {
-    assert_refused(&service("enough = 4"), "enough = 4 is out of range\n --> b.toml:6:10");
-    assert_refused(&service("alive = { every = 'x' }"), "invalid value 'x' for every");
-    assert_refused(&service("keep = ['log']"), "have the same output log\n --> b.toml:6:9");
+fn error_in_alias_reports_alias_name_and_location() {
+    assert_rejected(&service("enough = 4"), "enough = 4 is out of range\n --> b.toml:6:10");
+    assert_rejected(&service("alive = { every = 'x' }"), "invalid value 'x' for every");
+    assert_rejected(&service("keep = ['log']"), "have the same output log\n --> b.toml:6:9");
 }
 
 #[test]
-fn a_job_can_declare_whether_it_is_idempotent() {
-    let rule = |line: &str| {
-        let file = read_text_in(folder().path(), &format!("[[job]]\nname = 'a'\nshell = 'true'\n{line}")).unwrap();
+fn idempotent_key_controls_rerun_settings() {
+    let rerun_settings = |line: &str| {
+        let file = parse_in(project_dir().path(), &format!("[[job]]\nname = 'a'\nshell = 'true'\n{line}")).unwrap();
         (file.entries[0].job.is_idempotent, file.entries[0].job.rerun)
     };
-    assert_eq!(rule(""), (false, None));
-    assert_eq!(rule("idempotent = true"), (true, None));
-    assert_eq!(rule("idempotent = false"), (false, Some(titan_manager::Rerun::Lost)));
+    assert_eq!(rerun_settings(""), (false, None));
+    assert_eq!(rerun_settings("idempotent = true"), (true, None));
+    assert_eq!(rerun_settings("idempotent = false"), (false, Some(titan_manager::RerunPolicy::Lost)));
 }
 
 #[test]
-fn idempotent_is_refused_beside_rerun_and_for_services() {
+fn idempotent_is_rejected_with_rerun_and_for_services() {
     let keys = "name = 'a'\nshell = 'true'\nidempotent = true\n";
-    assert_refused(&format!("[[job]]\n{keys}rerun = 'lost'"), "cannot have both 'rerun' and 'idempotent'");
-    assert_refused(&format!("[[service]]\n{keys}"), "only jobs can be idempotent");
+    assert_rejected(&format!("[[job]]\n{keys}rerun = 'lost'"), "cannot have both 'rerun' and 'idempotent'");
+    assert_rejected(&format!("[[service]]\n{keys}"), "only jobs can be idempotent");
 }
 
 #[test]
-fn a_default_applies_only_to_the_jobs_that_can_use_it() {
+fn defaults_apply_only_to_jobs_that_support_them() {
     let kernel = "[[job]]\nname = 'k'\nkernel = 'mandelbrot'\noutputs = ['a.png']\n";
     let defaults = "[defaults]\ngpus = 1\nexclude = ['x']\ncheckpoint_interval = '5s'\n";
-    let file = read_text_in(Path::new("."), &format!("{defaults}{kernel}[[job]]\nname = 'c'\nshell = 'x'")).unwrap();
+    let file = parse_in(Path::new("."), &format!("{defaults}{kernel}[[job]]\nname = 'c'\nshell = 'x'")).unwrap();
     let gpus: Vec<u32> = file.entries.iter().map(|entry| entry.job.request.gpu_thousandths).collect();
     assert_eq!(gpus, [0, 1_000]);
-    assert_refused(&format!("{kernel}sync = false"), "a kernel job cannot have 'sync'");
-    assert_refused(&format!("{kernel}exclude = []"), "exclude has no effect without sync = true\n");
-    assert_refused(
+    assert_rejected(&format!("{kernel}sync = false"), "a kernel job cannot have 'sync'");
+    assert_rejected(&format!("{kernel}exclude = []"), "exclude has no effect without sync = true\n");
+    assert_rejected(
         &format!("{kernel}checkpoint_interval = 5"),
         "checkpoint_interval has no effect without checkpoint\n",
     );

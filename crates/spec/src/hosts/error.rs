@@ -1,4 +1,4 @@
-//! Why no hosts could be selected.
+//! Errors that occur during host selection.
 
 use std::io;
 
@@ -8,18 +8,18 @@ use titan_config::ranges::RangeError;
 use titan_config::toml_file::ConfigError;
 use titan_config::{Diagnostic, PodError, SrunError};
 
-use super::MOST_HOSTS;
+use super::MAX_HOSTS;
 
-/// Names and paths in the variants are printable.
+/// An error during host selection. Names and paths in the variants are already escaped for display.
 #[derive(Debug, thiserror::Error)]
 pub enum HostError {
     #[error(transparent)]
     File(#[from] ConfigError),
     #[error("cannot determine the current directory: {0}")]
     CurrentDirectory(#[source] io::Error),
-    /// `origin` is the option, or the file and its line.
+    /// `origin` is where the list came from: an option name, or a file name and line number.
     #[error("{origin}{source}")]
-    List { origin: String, source: ListError },
+    List { origin: String, source: HostListError },
     #[error("{file} defines no hosts (hint: add a [[host]] with ssh = \"alias\", or pass --hosts ':' to run locally)")]
     EmptyClusterFile { file: String },
     #[error("no host '{name}' in {file} (hint: {hint})")]
@@ -56,29 +56,29 @@ impl Diagnostic for HostError {
     }
 }
 
-/// A mistake in a list of hosts. The message continues the list's origin.
+/// An error in a host list. The message is appended to the list's origin, so it starts with a space or a colon.
 #[derive(Debug, thiserror::Error)]
-pub enum ListError {
+pub enum HostListError {
     #[error(" lists no hosts")]
     Empty,
     #[error(" '{list}' contains an empty host name (hint: use HOST, USER@HOST:PORT, or ':' for the local machine)")]
     EmptyName { list: String },
-    #[error(" lists more than {MOST_HOSTS} hosts")]
+    #[error(" lists more than {MAX_HOSTS} hosts")]
     TooMany,
-    #[error(" lists '{name}' twice (hint: to run N concurrent tasks on this host, use N/{short})")]
-    Duplicate { name: String, short: String },
+    #[error(" lists '{name}' twice (hint: to run N concurrent tasks on this host, use N/{short_name})")]
+    Duplicate { name: String, short_name: String },
     #[error(": '{item}' has an invalid number of slots (hint: use SLOTS/HOST with SLOTS from 1 to {MOST_SLOTS})")]
-    Slots { item: String },
+    InvalidSlots { item: String },
     #[error(": '{item}' {source}")]
-    Range { item: String, source: RangeError },
+    InvalidRange { item: String, source: RangeError },
     #[error(": '{line}' is not a host (hint: write [SLOTS/][USER@]HOST[:PORT], and put ssh options in ~/.ssh/config)")]
     NotAHost { line: String },
     #[error(": {0}")]
     Destination(#[from] DestinationError),
 }
 
-impl From<ListError> for HostError {
-    fn from(source: ListError) -> Self {
+impl From<HostListError> for HostError {
+    fn from(source: HostListError) -> Self {
         Self::List { origin: "--hosts".to_owned(), source }
     }
 }

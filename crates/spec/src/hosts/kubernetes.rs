@@ -7,25 +7,25 @@ use titan_config::text::printable;
 use titan_config::toml_file::anchor::Anchor;
 use titan_config::{parse_partial_pod, parse_pod};
 
-use super::{Environment, HostError, with_slots};
+use super::{HostError, HostSelectionEnv, with_slots};
 
 /// Returns the hosts for `--kubernetes`. They need an image or a template only if `creates_pods` is true.
-pub(super) fn pods(
+pub(super) fn pod_hosts(
     settings: &str,
     jobs: Option<Jobs>,
-    environment: &Environment,
+    environment: &HostSelectionEnv,
     creates_pods: bool,
 ) -> Result<Vec<Host>, HostError> {
     let mut pod = if creates_pods { parse_pod(settings) } else { parse_partial_pod(settings) }?;
-    let anchor = Anchor { folder: &environment.current_dir, home: environment.home.as_deref() };
-    pod.template = pod.template.map(|template| anchor.path(&template));
+    let anchor = Anchor { base_dir: &environment.current_dir, home: environment.home.as_deref() };
+    pod.template = pod.template.map(|template| anchor.resolve(&template));
     Ok(pod.hosts(&with_slots(Host::new(NAME, Reach::Local), None, jobs)))
 }
 
-/// Refuses a pool whose template does not exist.
+/// Fails if the pod template of any host does not exist.
 pub(super) fn check_templates(hosts: &[Host]) -> Result<(), HostError> {
-    let Some(missing) = hosts.iter().filter_map(|host| host.pod()?.template).find(|path| !path.is_file()) else {
+    let Some(missing_path) = hosts.iter().filter_map(|host| host.pod()?.template).find(|path| !path.is_file()) else {
         return Ok(());
     };
-    Err(HostError::MissingTemplate { path: printable(&missing.to_string_lossy()) })
+    Err(HostError::MissingTemplate { path: printable(&missing_path.to_string_lossy()) })
 }

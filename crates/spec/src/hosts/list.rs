@@ -1,5 +1,7 @@
-//! `-S, --hosts LIST`: commas between `[SLOTS/][USER@]HOST[:PORT]`, and `:` for this machine. A HOST is an entry of the cluster file, or else
-//! a destination for ssh. It may contain [`ranges`].
+//! Parses and resolves the host lists of `-S, --hosts`.
+//!
+//! A list is a comma-separated sequence of `[SLOTS/][USER@]HOST[:PORT]`, where `:` stands for the local machine. `HOST`
+//! is looked up in the cluster file, and is otherwise treated as an SSH destination. It may contain [`ranges`].
 
 use std::collections::HashSet;
 
@@ -7,143 +9,147 @@ use titan_config::cluster::destination::{Destination, DestinationError};
 use titan_config::cluster::slots::{Jobs, MOST_SLOTS};
 use titan_config::cluster::{Host, LOCAL_NAME, Reach};
 use titan_config::ranges;
-use titan_config::suggest::nearest;
+use titan_config::suggest::closest_match;
 use titan_config::text::shorten;
 
-use super::file::ClusterFile;
-use super::{HostError, ListError};
-use crate::batch::Origin;
+use super::cluster_file::ClusterFile;
+use super::{HostError, HostListError};
+use crate::batch::ClusterFileOrigin;
 
-/// Text that stands for this machine.
-pub const THIS_MACHINE: &str = ":";
-/// Most hosts that can be given; a longer list is a mistake.
-pub const MOST_HOSTS: usize = 10_000;
-/// Number of host names that a message lists when none is near the one that was asked for.
-const NAMES_TOLD: usize = 8;
+/// The list item that stands for the local machine.
+pub const LOCAL_HOST_SHORTHAND: &str = ":";
+/// Maximum number of hosts in a list. A longer list is assumed to be a mistake.
+pub const MAX_HOSTS: usize = 10_000;
+/// Maximum number of host names that a hint lists when an unknown name has no close match.
+const MAX_NAMES_IN_HINT: usize = 8;
 
-/// One host of a list.
+/// One item of a host list.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Listed {
-    /// Number before the slash, from 1 on.
+pub(super) struct HostListItem {
+    /// The slot count before the slash, if any. At least 1.
     slots: Option<u32>,
-    /// The rest: [`THIS_MACHINE`], a name, or `[USER@]HOST[:PORT]`.
+    /// The text after the slot count: [`LOCAL_HOST_SHORTHAND`], a host name, or `[USER@]HOST[:PORT]`.
     host: String,
 }
 
-/// Parses all lists into hosts, in order.
-pub(super) fn parse(lists: &[String]) -> Result<Vec<Listed>, HostError> {
+/// Parses and concatenates the lists, expanding ranges.
+pub(super) fn parse(lists: &[String]) -> Result<Vec<HostListItem>, HostError> {
     let mut hosts = Vec::new();
-    lists.iter().try_for_each(|list| append(list, &mut hosts))?;
+    lists.iter().try_for_each(|list| parse_into(list, &mut hosts))?;
     Ok(hosts)
 }
 
-/// Checks one list.
-pub(super) fn check(list: &str) -> Result<(), ListError> {
-    append(list, &mut Vec::new())
+/// Checks the syntax of one list.
+pub(super) fn validate(list: &str) -> Result<(), HostListError> {
+    parse_into(list, &mut Vec::new())
 }
 
-fn append(list: &str, hosts: &mut Vec<Listed>) -> Result<(), ListError> {
+fn parse_into(list: &str, hosts: &mut Vec<HostListItem>) -> Result<(), HostListError> {
     for item in ranges::split(list).map(|item| item.trim_matches(' ')) {
         if item.is_empty() {
-            return Err(ListError::EmptyName { list: shorten(list) });
+            return Err(HostListError::EmptyName { list: shorten(list) });
         }
-        let Listed { slots, host } = parse_host(item)?;
-        let expanded =
-            ranges::expand(&host, MOST_HOSTS).map_err(|source| ListError::Range { item: shorten(item), source })?;
-        hosts.extend(expanded.into_iter().map(|host| Listed { slots, host }));
-        if hosts.len() > MOST_HOSTS {
-            return Err(ListError::TooMany);
+        let HostListItem { slots, host } = parse_item(item)?;
+        let expanded = ranges::expand(&host, MAX_HOSTS)
+            .map_err(|source| HostListError::InvalidRange { item: shorten(item), source })?;
+        hosts.extend(expanded.into_iter().map(|host| HostListItem { slots, host }));
+        if hosts.len() > MAX_HOSTS {
+            return Err(HostListError::TooMany);
         }
     }
     Ok(())
 }
 
-fn parse_host(item: &str) -> Result<Listed, ListError> {
-    let text = || shorten(item);
+fn parse_item(item: &str) -> Result<HostListItem, HostListError> {
+    let item_text = || shorten(item);
     let (slots, host) = match item.split_once('/') {
         Some((digits, host)) if digits.bytes().all(|digit| digit.is_ascii_digit()) => {
             let slots = digits.parse().ok().filter(|slots| (1..=MOST_SLOTS).contains(slots));
-            (Some(slots.ok_or_else(|| ListError::Slots { item: text() })?), host)
+            (Some(slots.ok_or_else(|| HostListError::InvalidSlots { item: item_text() })?), host)
         }
         _ => (None, item),
     };
     let error = if host.is_empty() {
-        DestinationError::Empty { text: text(), part: "host" }
+        DestinationError::Empty { text: item_text(), part: "host" }
     } else if host.starts_with('-') {
-        DestinationError::LeadingDash { text: text() }
+        DestinationError::LeadingDash { text: item_text() }
     } else if host.chars().any(char::is_control) {
-        DestinationError::Character { text: text(), what: "a control character" }
+        DestinationError::Character { text: item_text(), what: "a control character" }
     } else {
-        return Ok(Listed { slots, host: host.to_owned() });
+        return Ok(HostListItem { slots, host: host.to_owned() });
     };
     Err(error.into())
 }
 
-/// Returns the hosts of a list, in its order.
-pub(super) fn choose(list: &[Listed], file: Option<&ClusterFile>, jobs: Option<Jobs>) -> Result<Vec<Host>, HostError> {
+/// Resolves list items to hosts, in order. The name of a pool in the cluster file expands to all of its hosts.
+pub(super) fn resolve(
+    list: &[HostListItem],
+    file: Option<&ClusterFile>,
+    jobs: Option<Jobs>,
+) -> Result<Vec<Host>, HostError> {
     let mut hosts: Vec<Host> = Vec::new();
     let mut names = HashSet::new();
-    for written in list {
-        let pool: Vec<Host> = file.into_iter().flat_map(|file| file.cluster.pool(&written.host)).cloned().collect();
+    for item in list {
+        let pool: Vec<Host> = file.into_iter().flat_map(|file| file.cluster.pool(&item.host)).cloned().collect();
         if pool.len() > 1 {
             names.extend(pool.iter().map(|host| host.name.clone()));
-            hosts.extend(pool.into_iter().map(|host| super::with_slots(host, written.slots, jobs)));
+            hosts.extend(pool.into_iter().map(|host| super::with_slots(host, item.slots, jobs)));
             continue;
         }
-        let host = meant(&written.host, file)?;
+        let host = resolve_host(&item.host, file)?;
         if !names.insert(host.name.clone()) {
             let name = shorten(&host.name);
-            let short = if name == LOCAL_NAME { THIS_MACHINE } else { &name }.to_owned();
-            return Err(ListError::Duplicate { name, short }.into());
+            let short_name = if name == LOCAL_NAME { LOCAL_HOST_SHORTHAND } else { &name }.to_owned();
+            return Err(HostListError::Duplicate { name, short_name }.into());
         }
-        hosts.push(super::with_slots(host, written.slots, jobs));
+        hosts.push(super::with_slots(host, item.slots, jobs));
     }
     Ok(hosts)
 }
 
-fn meant(text: &str, file: Option<&ClusterFile>) -> Result<Host, HostError> {
-    let entry = |name: &str| file.and_then(|file| file.cluster.find_host(name));
-    if text == THIS_MACHINE {
-        let entry = entry(LOCAL_NAME).filter(|host| host.reach == Reach::Local);
+fn resolve_host(text: &str, file: Option<&ClusterFile>) -> Result<Host, HostError> {
+    let find_in_file = |name: &str| file.and_then(|file| file.cluster.find_host(name));
+    if text == LOCAL_HOST_SHORTHAND {
+        let entry = find_in_file(LOCAL_NAME).filter(|host| host.reach == Reach::Local);
         return Ok(entry.cloned().unwrap_or_else(|| Host::new(LOCAL_NAME, Reach::Local)));
     }
-    if let Some(entry) = entry(text) {
+    if let Some(entry) = find_in_file(text) {
         return Ok(entry.clone());
     }
     let destination = Destination::parse(text);
     if let (Ok(destination), Some(file)) = (&destination, file)
-        && let Some(entry) = entry(&destination.host)
+        && let Some(entry) = find_in_file(&destination.host)
     {
-        return with_login(entry.clone(), destination, file);
+        return with_user_and_port(entry.clone(), destination, file);
     }
-    // Hosts beside a file that was named are names from it.
-    if let Some(file) = file.filter(|file| file.origin == Origin::Argument) {
-        return Err(unknown(destination.as_ref().map_or(text, |destination| &destination.host), file));
+    // With an explicit `--cluster`, the list may contain only hosts from that file.
+    if let Some(file) = file.filter(|file| file.origin == ClusterFileOrigin::Argument) {
+        return Err(unknown_host_error(destination.as_ref().map_or(text, |destination| &destination.host), file));
     }
-    let destination = destination.map_err(ListError::from)?;
+    let destination = destination.map_err(HostListError::from)?;
     Ok(Host::new(destination.to_string(), Reach::from(destination)))
 }
 
-/// Returns the file's entry, with the user and the port that were written in the list.
-fn with_login(mut entry: Host, destination: &Destination, file: &ClusterFile) -> Result<Host, HostError> {
+/// Overrides the user and port of a cluster file entry with those in `destination`.
+fn with_user_and_port(mut entry: Host, destination: &Destination, file: &ClusterFile) -> Result<Host, HostError> {
     let Reach::Ssh { user, port, .. } = &mut entry.reach else {
-        return Err(HostError::NotSsh { name: shorten(&destination.host), file: file.shown.clone() });
+        return Err(HostError::NotSsh { name: shorten(&destination.host), file: file.display_path.clone() });
     };
     *user = destination.user.clone().or(user.take());
     *port = destination.port.or(*port);
     Ok(entry)
 }
 
-fn unknown(name: &str, file: &ClusterFile) -> HostError {
-    let hint = match nearest(name, file.cluster.names()) {
-        Some(near) => format!("did you mean '{}'?", shorten(near)),
+fn unknown_host_error(name: &str, file: &ClusterFile) -> HostError {
+    let hint = match closest_match(name, file.cluster.names()) {
+        Some(suggestion) => format!("did you mean '{}'?", shorten(suggestion)),
         None => {
-            let told: Vec<_> = file.cluster.names().take(NAMES_TOLD).map(shorten).collect();
-            let more = if file.cluster.hosts.len() > NAMES_TOLD { ", …" } else { "" };
-            format!("available hosts are {}{more}", told.join(", "))
+            let names: Vec<_> = file.cluster.names().take(MAX_NAMES_IN_HINT).map(shorten).collect();
+            let ellipsis = if file.cluster.hosts.len() > MAX_NAMES_IN_HINT { ", …" } else { "" };
+            format!("available hosts are {}{ellipsis}", names.join(", "))
         }
     };
-    HostError::NotInFile { name: shorten(name), file: file.shown.clone(), hint }
+    HostError::NotInFile { name: shorten(name), file: file.display_path.clone(), hint }
 }
 
 #[cfg(test)]
@@ -152,38 +158,39 @@ mod tests {
 
     use super::*;
 
-    fn hosts(list: &str) -> Vec<(Option<u32>, String)> {
+    fn parse_list(list: &str) -> Vec<(Option<u32>, String)> {
         parse(&[list.to_owned()]).expect(list).into_iter().map(|host| (host.slots, host.host)).collect()
     }
 
     #[test]
-    fn a_list_is_hosts_with_or_without_slots() {
+    fn parses_hosts_with_optional_slots() {
         let expected = [(None, "a"), (Some(4), "ann@b:22"), (Some(2), ":"), (None, "[::1]:22")];
-        assert_eq!(hosts("a, 4/ann@b:22,2/:,[::1]:22"), expected.map(|(slots, host)| (slots, host.to_owned())));
-        assert_eq!(hosts("lab/a"), [(None, "lab/a".to_owned())]);
+        assert_eq!(parse_list("a, 4/ann@b:22,2/:,[::1]:22"), expected.map(|(slots, host)| (slots, host.to_owned())));
+        assert_eq!(parse_list("lab/a"), [(None, "lab/a".to_owned())]);
     }
 
     #[test]
-    fn lists_add_up() {
-        assert_eq!(parse(&["a,b".to_owned(), "c".to_owned()]).expect("a list").len(), 3);
+    fn multiple_lists_are_concatenated() {
+        assert_eq!(parse(&["a,b".to_owned(), "c".to_owned()]).expect("the lists are valid").len(), 3);
     }
 
     #[test]
-    fn a_refusal_says_what_to_write() {
-        let say = |list: &str| format!("error: {}", parse(&[list.to_owned()]).expect_err("refused"));
-        insta::assert_snapshot!(say("a,,b"), @"error: --hosts 'a,,b' contains an empty host name (hint: use HOST, USER@HOST:PORT, or ':' for the local machine)");
-        insta::assert_snapshot!(say(""), @"error: --hosts '' contains an empty host name (hint: use HOST, USER@HOST:PORT, or ':' for the local machine)");
-        insta::assert_snapshot!(say("0/a"), @"error: --hosts: '0/a' has an invalid number of slots (hint: use SLOTS/HOST with SLOTS from 1 to 4096)");
-        insta::assert_snapshot!(say("4/"), @"error: --hosts: '4/' is missing the host (hint: use [USER@]HOST[:PORT])");
-        insta::assert_snapshot!(say("/a"), @"error: --hosts: '/a' has an invalid number of slots (hint: use SLOTS/HOST with SLOTS from 1 to 4096)");
-        insta::assert_snapshot!(say("a,-oProxyCommand=x"), @"error: --hosts: '-oProxyCommand=x' starts with '-', which ssh would parse as an option");
-        insta::assert_snapshot!(say("a\x1b"), @r"error: --hosts: 'a\u{1b}' contains a control character (hint: use USER@HOST:PORT or an alias from your ssh config)");
-        insta::assert_snapshot!(say(&"a,".repeat(10_001)), @"error: --hosts lists more than 10000 hosts");
+    fn errors_explain_expected_syntax() {
+        let error_message =
+            |list: &str| format!("error: {}", parse(&[list.to_owned()]).expect_err("the list is invalid"));
+        insta::assert_snapshot!(error_message("a,,b"), @"error: --hosts 'a,,b' contains an empty host name (hint: use HOST, USER@HOST:PORT, or ':' for the local machine)");
+        insta::assert_snapshot!(error_message(""), @"error: --hosts '' contains an empty host name (hint: use HOST, USER@HOST:PORT, or ':' for the local machine)");
+        insta::assert_snapshot!(error_message("0/a"), @"error: --hosts: '0/a' has an invalid number of slots (hint: use SLOTS/HOST with SLOTS from 1 to 4096)");
+        insta::assert_snapshot!(error_message("4/"), @"error: --hosts: '4/' is missing the host (hint: use [USER@]HOST[:PORT])");
+        insta::assert_snapshot!(error_message("/a"), @"error: --hosts: '/a' has an invalid number of slots (hint: use SLOTS/HOST with SLOTS from 1 to 4096)");
+        insta::assert_snapshot!(error_message("a,-oProxyCommand=x"), @"error: --hosts: '-oProxyCommand=x' starts with '-', which ssh would parse as an option");
+        insta::assert_snapshot!(error_message("a\x1b"), @r"error: --hosts: 'a\u{1b}' contains a control character (hint: use USER@HOST:PORT or an alias from your ssh config)");
+        insta::assert_snapshot!(error_message(&"a,".repeat(10_001)), @"error: --hosts lists more than 10000 hosts");
     }
 
     proptest! {
         #[test]
-        fn any_list_gets_an_answer(lists in proptest::collection::vec("[-0-9a/@:,\\[\\] ]{0,20}|.*", 0..4)) {
+        fn parsed_hosts_are_never_empty_or_option_like(lists in proptest::collection::vec("[-0-9a/@:,\\[\\] ]{0,20}|.*", 0..4)) {
             for host in parse(&lists).unwrap_or_default() {
                 prop_assert!(!host.host.is_empty() && !host.host.starts_with('-'));
             }

@@ -1,4 +1,4 @@
-//! `--sshloginfile FILE`: hosts as `--hosts` takes them, one per line, with `#` comments.
+//! `--sshloginfile FILE`: a file with one host list per line, in the syntax of `--hosts`. `#` starts a comment.
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
@@ -6,48 +6,49 @@ use std::path::{Path, PathBuf};
 use titan_config::text::{printable, shorten};
 use titan_config::toml_file::read_text;
 
-use super::{Environment, HostError, ListError, list};
+use super::{HostError, HostListError, HostSelectionEnv, list};
 
-/// Returns the entries of the files. Repeated ones, as in the node file of PBS, count once.
-pub(super) fn read(files: &[PathBuf], environment: &Environment) -> Result<Vec<String>, HostError> {
+/// Returns the entries of all files. Duplicates, which are common in PBS node files, are removed.
+pub(super) fn read(files: &[PathBuf], environment: &HostSelectionEnv) -> Result<Vec<String>, HostError> {
     let mut entries = Vec::new();
     for file in files {
-        let shown = printable(&file.to_string_lossy());
-        let text = read_text(&locate(file, environment), &shown, "check the --sshloginfile path")?;
-        entries.extend(parse(&shown, &text)?);
+        let display_path = printable(&file.to_string_lossy());
+        let text = read_text(&locate(file, environment), &display_path, "check the --sshloginfile path")?;
+        entries.extend(parse(&display_path, &text)?);
     }
     let mut seen = HashSet::new();
     entries.retain(|entry| seen.insert(entry.clone()));
     Ok(entries)
 }
 
-/// Also knows the special names of GNU parallel.
-fn locate(file: &Path, environment: &Environment) -> PathBuf {
-    let in_profile = |name: &Path| environment.home.as_ref().map(|home| home.join(".parallel").join(name));
+/// Resolves the path of a login file as GNU parallel does, including the special names `-`, `.` and `..`.
+fn locate(file: &Path, environment: &HostSelectionEnv) -> PathBuf {
+    let in_parallel_dir = |name: &Path| environment.home.as_ref().map(|home| home.join(".parallel").join(name));
     let path = environment.current_dir.join(file);
     match file.to_str() {
         Some("-") => "/dev/stdin".into(),
         Some(".") => "/etc/parallel/sshloginfile".into(),
-        Some("..") => in_profile("sshloginfile".as_ref()).unwrap_or(path),
-        _ => in_profile(file).filter(|other| !path.exists() && other.exists()).unwrap_or(path),
+        Some("..") => in_parallel_dir("sshloginfile".as_ref()).unwrap_or(path),
+        _ => in_parallel_dir(file).filter(|fallback| !path.exists() && fallback.exists()).unwrap_or(path),
     }
 }
 
 fn parse(file: &str, text: &str) -> Result<Vec<String>, HostError> {
     let mut entries = Vec::new();
-    for (number, line) in (1..).zip(text.trim_start_matches('\u{feff}').replace("\r\n", "\n").split(['\n', '\r'])) {
+    for (line_number, line) in (1..).zip(text.trim_start_matches('\u{feff}').replace("\r\n", "\n").split(['\n', '\r']))
+    {
         let entry = line.split('#').next().unwrap_or_default().trim();
-        let at_line = |source| HostError::List { origin: format!("{file}:{number}"), source };
+        let error_at_line = |source| HostError::List { origin: format!("{file}:{line_number}"), source };
         if entry.split(',').any(|host| host.trim().contains(char::is_whitespace)) || entry.starts_with('@') {
-            return Err(at_line(ListError::NotAHost { line: shorten(entry) }));
+            return Err(error_at_line(HostListError::NotAHost { line: shorten(entry) }));
         }
         if !entry.is_empty() {
-            list::check(entry).map_err(at_line)?;
+            list::validate(entry).map_err(error_at_line)?;
             entries.push(entry.to_owned());
         }
     }
     if entries.is_empty() {
-        Err(HostError::List { origin: file.to_owned(), source: ListError::Empty })
+        Err(HostError::List { origin: file.to_owned(), source: HostListError::Empty })
     } else {
         Ok(entries)
     }
@@ -58,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn comments_blank_lines_and_line_endings_do_not_matter() {
+    fn ignores_comments_blank_lines_and_line_endings() {
         for newline in ["\n", "\r\n", "\r"] {
             let text = ["\u{feff}# lab", "a", "", "\t4/me@b:22  # fast", "n[1-2], :"].join(newline);
             assert_eq!(parse("", &text).unwrap(), ["a", "4/me@b:22", "n[1-2], :"]);
@@ -66,8 +67,8 @@ mod tests {
     }
 
     #[test]
-    fn an_error_names_its_line() {
-        for (text, problem) in [
+    fn errors_include_line_number() {
+        for (text, expected_prefix) in [
             ("a\nssh -p 2222 b", ":2: 'ssh -p 2222 b' is not a host"),
             ("a slots=4", ":1: 'a slots=4' is not a host"),
             ("@big/a", ":1: '@big/a' is not a host"),
@@ -76,7 +77,7 @@ mod tests {
             ("# none", " lists no hosts"),
         ] {
             let error = parse("", text).unwrap_err().to_string();
-            assert!(error.starts_with(problem), "{error}");
+            assert!(error.starts_with(expected_prefix), "{error}");
         }
     }
 }

@@ -1,9 +1,9 @@
-//! Selects the hosts of a batch from options, the environment and cluster files.
+//! Selects the hosts of a batch from command-line options, the environment and cluster files.
 //!
-//! [`HostRequest::resolve`] contacts no host, and gives the same selection for the same [`Environment`].
+//! [`HostRequest::resolve`] does not contact any host, and is deterministic for a given [`HostSelectionEnv`].
 
+mod cluster_file;
 mod error;
-mod file;
 mod kubernetes;
 mod list;
 mod login_file;
@@ -16,18 +16,19 @@ use std::path::PathBuf;
 
 use titan_config::cluster::slots::{Jobs, Slots};
 use titan_config::cluster::{Cluster, Host, LOCAL_NAME, Reach};
-use titan_config::text::{counted, printable};
+use titan_config::text::{pluralize, printable};
 
-use crate::batch::{Batch, Choice, Origin};
+use crate::batch::{Batch, ClusterFileOrigin, StoredHostRequest};
 
-pub use error::{HostError, ListError};
-use file::ClusterFile;
-pub use list::{MOST_HOSTS, THIS_MACHINE};
-pub use requirements::{KnownHost, RequirementError};
+use cluster_file::ClusterFile;
+pub use error::{HostError, HostListError};
+pub use list::{LOCAL_HOST_SHORTHAND, MAX_HOSTS};
+pub use requirements::{RequirementError, StaticHostInfo};
 
-/// Line for a command that runs on this machine because nobody named a host.
-pub const DEFAULT: &str = "hosts: localhost (no cluster file, no --hosts)";
-/// The hosts that a user asked for. Each field is the value of the option of that name.
+/// The summary line for a command that runs locally because no hosts were specified.
+pub const DEFAULT_HOST_SUMMARY: &str = "hosts: localhost (no cluster file, no --hosts)";
+
+/// The host selection options of a command. Each field holds the value of the corresponding command-line option.
 #[derive(Debug, Clone, Default)]
 pub struct HostRequest {
     pub cluster: Option<PathBuf>,
@@ -39,24 +40,26 @@ pub struct HostRequest {
     pub jobs: Option<Jobs>,
 }
 
-/// Everything beside the arguments that decides where a command runs.
+/// The inputs to host selection other than the command-line options.
 #[derive(Clone, Debug)]
-pub struct Environment {
-    /// Value of `$TITAN_CLUSTER`; empty counts as unset.
+pub struct HostSelectionEnv {
+    /// The value of `$TITAN_CLUSTER`. An empty value is treated as unset.
     pub titan_cluster: Option<PathBuf>,
     pub current_dir: PathBuf,
     /// The user's config directory, which may hold `titan/cluster.toml`.
     pub config_dir: Option<PathBuf>,
-    /// The user's home, for `~/` in cluster files.
+    /// The user's home directory, for expanding `~/` in cluster files.
     pub home: Option<PathBuf>,
     /// Number of cores that this process may use.
     pub cores: u32,
-    /// Cluster file that was found when the batch began, if one was. `None` for a new batch.
-    pub found_before: Option<Option<(PathBuf, Origin)>>,
+    /// The result of the cluster file search when the batch first started, which replaces a new search.
+    ///
+    /// `None` for a new batch, and `Some(None)` if that search found no file.
+    pub previous_cluster_file: Option<Option<(PathBuf, ClusterFileOrigin)>>,
 }
 
-impl Environment {
-    pub fn of_process() -> Result<Self, HostError> {
+impl HostSelectionEnv {
+    pub fn from_process() -> Result<Self, HostError> {
         let current_dir = env::current_dir().map_err(HostError::CurrentDirectory)?;
         Ok(Self {
             titan_cluster: env::var_os("TITAN_CLUSTER").map(PathBuf::from),
@@ -64,188 +67,203 @@ impl Environment {
             config_dir: titan_platform::directories::config(),
             home: dirs::home_dir(),
             cores: titan_platform::machine::cores(),
-            found_before: None,
+            previous_cluster_file: None,
         })
     }
 }
 
-/// The hosts that a command runs on, and the settings for them.
+/// The hosts that were selected for a command, and their settings.
 #[derive(Debug)]
 pub struct HostSelection {
-    /// First line on stderr, such as `hosts: ./cluster.toml (3 hosts)`. `None` if nobody named a host, so that it is this machine.
-    pub source: Option<String>,
-    /// The hosts, and the settings of the cluster file.
+    /// A line for stderr that describes where the hosts came from, such as `hosts: ./cluster.toml (3 hosts)`.
+    ///
+    /// `None` if no hosts were specified, in which case the command runs locally.
+    pub summary: Option<String>,
+    /// The selected hosts, with the settings from the cluster file.
     pub cluster: Cluster,
-    pub choice: Choice,
+    /// The options to store with the batch, so that the selection can be repeated on resume.
+    pub request: StoredHostRequest,
 }
 
 impl HostRequest {
-    /// Returns true if an option says which hosts to use.
-    pub fn selects_hosts(&self) -> bool {
-        self.cluster.is_some() || self.lists_hosts() || self.adds_hosts()
+    /// Returns `true` if any option specifies which hosts to use.
+    pub fn specifies_hosts(&self) -> bool {
+        self.cluster.is_some() || self.has_host_lists() || self.has_provisioning_options()
     }
 
-    /// Returns true if an option defines hosts without a cluster file or a list.
-    fn adds_hosts(&self) -> bool {
+    /// Returns `true` if `--local`, `--slurm` or `--kubernetes` is set. These options need no cluster file or host
+    /// list.
+    fn has_provisioning_options(&self) -> bool {
         self.local.is_some() || self.slurm.is_some() || self.kubernetes.is_some()
     }
 
-    fn lists_hosts(&self) -> bool {
+    fn has_host_lists(&self) -> bool {
         !self.hosts.is_empty() || !self.login_files.is_empty()
     }
 
     /// Selects the hosts on which a batch runs.
-    pub fn resolve(&self, environment: &Environment) -> Result<HostSelection, HostError> {
+    pub fn resolve(&self, environment: &HostSelectionEnv) -> Result<HostSelection, HostError> {
         self.select(environment, true)
     }
 
-    /// Like [`Self::resolve`], but also accepts a cluster file without hosts, and a pool of pods without an image.
-    pub fn resolve_for_cleanup(&self, environment: &Environment) -> Result<HostSelection, HostError> {
+    /// Like [`Self::resolve`], but also accepts a cluster file without hosts, and a Kubernetes pool without an image.
+    pub fn resolve_for_cleanup(&self, environment: &HostSelectionEnv) -> Result<HostSelection, HostError> {
         self.select(environment, false)
     }
 
-    fn select(&self, environment: &Environment, needs_host: bool) -> Result<HostSelection, HostError> {
-        let listed = [self.hosts.clone(), login_file::read(&self.login_files, environment)?].concat();
-        let list = list::parse(&listed)?;
-        let only_local = self.cluster.is_none() && list.is_empty() && self.adds_hosts();
-        let file = if only_local { None } else { ClusterFile::find(self.cluster.as_deref(), environment)? };
+    fn select(&self, environment: &HostSelectionEnv, requires_hosts: bool) -> Result<HostSelection, HostError> {
+        let host_lists = [self.hosts.clone(), login_file::read(&self.login_files, environment)?].concat();
+        let items = list::parse(&host_lists)?;
+        let skips_cluster_file = self.cluster.is_none() && items.is_empty() && self.has_provisioning_options();
+        let file = if skips_cluster_file { None } else { ClusterFile::find(self.cluster.as_deref(), environment)? };
         let mut hosts = match &file {
-            Some(file) if list.is_empty() && file.cluster.hosts.is_empty() && needs_host => {
-                return Err(HostError::EmptyClusterFile { file: file.shown.clone() });
+            Some(file) if items.is_empty() && file.cluster.hosts.is_empty() && requires_hosts => {
+                return Err(HostError::EmptyClusterFile { file: file.display_path.clone() });
             }
-            Some(file) if list.is_empty() => {
+            Some(file) if items.is_empty() => {
                 file.cluster.hosts.iter().map(|host| with_slots(host.clone(), None, self.jobs)).collect()
             }
-            file => list::choose(&list, file.as_ref(), self.jobs)?,
+            file => list::resolve(&items, file.as_ref(), self.jobs)?,
         };
-        let source = source(self, &hosts, file.as_ref());
+        let summary = format_summary(self, &hosts, file.as_ref());
         let agents = match self.local {
-            Some(count) => agents(count, self.jobs, environment.cores),
-            None if source.is_none() => agents(None, self.jobs, environment.cores),
+            Some(count) => local_agents(count, self.jobs, environment.cores),
+            None if summary.is_none() => local_agents(None, self.jobs, environment.cores),
             None => Vec::new(),
         };
-        if let Some(twice) = agents.iter().find(|agent| hosts.iter().any(|host| host.name == agent.name)) {
-            return Err(HostError::DuplicateLocal { name: twice.name.clone() });
+        if let Some(duplicate) = agents.iter().find(|agent| hosts.iter().any(|host| host.name == agent.name)) {
+            return Err(HostError::DuplicateLocal { name: duplicate.name.clone() });
         }
         hosts.extend(agents);
-        if let Some(asked) = &self.slurm {
-            hosts.extend(slurm::nodes(asked.as_deref(), self.jobs)?);
+        if let Some(srun_options) = &self.slurm {
+            hosts.extend(slurm::node_hosts(srun_options.as_deref(), self.jobs)?);
         }
         if let Some(settings) = &self.kubernetes {
-            hosts.extend(kubernetes::pods(settings, self.jobs, environment, needs_host)?);
+            hosts.extend(kubernetes::pod_hosts(settings, self.jobs, environment, requires_hosts)?);
         }
         kubernetes::check_templates(&hosts)?;
         let mut names = HashSet::new();
-        if let Some(twice) = hosts.iter().find(|host| !names.insert(&host.name)) {
-            return Err(HostError::DuplicateName { name: printable(&twice.name) });
+        if let Some(duplicate) = hosts.iter().find(|host| !names.insert(&host.name)) {
+            return Err(HostError::DuplicateName { name: printable(&duplicate.name) });
         }
-        // As srun does it: clusters share their disks.
+        // Like `srun`, default to the current directory: the nodes of a Slurm cluster share a file system.
         for host in hosts.iter_mut().filter(|host| matches!(host.reach, Reach::Slurm(_)) && host.login_node().is_none())
         {
             host.workdir.get_or_insert_with(|| environment.current_dir.clone());
         }
-        let mut choice = Choice {
-            hosts: listed,
+        let mut stored_request = StoredHostRequest {
+            hosts: host_lists,
             local: self.local.map(Option::unwrap_or_default),
             jobs: self.jobs,
             slurm: self.slurm.clone().map(Option::unwrap_or_default),
             kubernetes: self.kubernetes.clone(),
-            ..Choice::default()
+            ..StoredHostRequest::default()
         };
         let mut cluster = Cluster::default();
         if let Some(file) = file {
-            choice.file = Some(file.path);
-            choice.origin = Some(file.origin);
+            stored_request.cluster_file = Some(file.path);
+            stored_request.origin = Some(file.origin);
             cluster = file.cluster;
         }
-        Ok(HostSelection { source, cluster: Cluster { hosts, ..cluster }, choice })
+        Ok(HostSelection { summary, cluster: Cluster { hosts, ..cluster }, request: stored_request })
     }
 }
 
 impl HostSelection {
-    /// Selects the hosts of an interrupted batch again, since their cluster file may have been fixed.
-    pub fn repeat(batch: &Batch, jobs: Option<Jobs>) -> Result<Reselection, HostError> {
-        let Some(choice) = batch.choice.clone() else { return Ok(Reselection::Fixed) };
-        if let Some(file) = choice.file.as_ref().filter(|file| !batch.folder.join(file).exists()) {
+    /// Selects the hosts of an interrupted batch again, since the user may have fixed the cluster file.
+    pub fn reselect(batch: &Batch, jobs: Option<Jobs>) -> Result<Reselection, HostError> {
+        let Some(stored_request) = batch.host_request.clone() else { return Ok(Reselection::NotApplicable) };
+        if let Some(file) = stored_request.cluster_file.as_ref().filter(|file| !batch.working_dir.join(file).exists()) {
             return Ok(Reselection::FileMissing(file.clone()));
         }
         let request = HostRequest {
-            cluster: choice.file.clone().filter(|_| choice.origin == Some(Origin::Argument)),
-            hosts: choice.hosts,
+            cluster: stored_request
+                .cluster_file
+                .clone()
+                .filter(|_| stored_request.origin == Some(ClusterFileOrigin::Argument)),
+            hosts: stored_request.hosts,
             login_files: Vec::new(),
-            local: choice.local.map(|count| (count > 0).then_some(count)),
-            jobs: jobs.or(choice.jobs),
-            slurm: choice.slurm.map(|options| Some(options).filter(|options| !options.is_empty())),
-            kubernetes: choice.kubernetes,
+            local: stored_request.local.map(|count| (count > 0).then_some(count)),
+            jobs: jobs.or(stored_request.jobs),
+            slurm: stored_request.slurm.map(|options| Some(options).filter(|options| !options.is_empty())),
+            kubernetes: stored_request.kubernetes,
         };
-        let environment = Environment {
-            current_dir: batch.folder.clone(),
-            found_before: Some(choice.file.zip(choice.origin)),
-            ..Environment::of_process()?
+        let environment = HostSelectionEnv {
+            current_dir: batch.working_dir.clone(),
+            previous_cluster_file: Some(stored_request.cluster_file.zip(stored_request.origin)),
+            ..HostSelectionEnv::from_process()?
         };
         request.resolve(&environment).map(|selection| Reselection::Selected(Box::new(selection)))
     }
 
-    /// Makes a batch run on these hosts.
+    /// Assigns the selected hosts to `batch`.
     pub fn apply_to(self, batch: &mut Batch) {
         batch.cluster = self.cluster;
-        batch.place = self.source;
-        batch.choice = Some(self.choice);
+        batch.host_summary = self.summary;
+        batch.host_request = Some(self.request);
     }
 }
 
-/// The result of [`HostSelection::repeat`].
+/// The result of [`HostSelection::reselect`].
 #[derive(Debug)]
 pub enum Reselection {
     Selected(Box<HostSelection>),
-    /// A program supplied the hosts.
-    Fixed,
+    /// The hosts were supplied through the library API, so there is no selection to repeat.
+    NotApplicable,
     /// The cluster file no longer exists.
     FileMissing(PathBuf),
 }
 
-/// Returns a host with its slots: those written in the list win over `-j`, and `-j` over the file's `slots`.
-fn with_slots(host: Host, written: Option<u32>, jobs: Option<Jobs>) -> Host {
-    let slots = written.map(Slots::Exactly).or(jobs.map(Slots::Jobs)).unwrap_or(host.slots);
+/// Sets the slot count of `host`. A count in the host list takes precedence over `-j`, which takes precedence over the
+/// cluster file.
+fn with_slots(host: Host, explicit_slots: Option<u32>, jobs: Option<Jobs>) -> Host {
+    let slots = explicit_slots.map(Slots::Exactly).or(jobs.map(Slots::Jobs)).unwrap_or(host.slots);
     Host { slots, ..host }
 }
 
-/// Returns the agents on this machine: one with all cores, or `count` that divide them.
-fn agents(count: Option<u32>, jobs: Option<Jobs>, cores: u32) -> Vec<Host> {
+/// Returns the local agents: a single agent that uses all cores, or `count` agents that divide the cores evenly.
+fn local_agents(count: Option<u32>, jobs: Option<Jobs>, cores: u32) -> Vec<Host> {
     let agent = |name: String, slots: Slots| Host { slots, ..Host::new(name, Reach::Local) };
     let Some(count) = count else {
         return vec![agent(LOCAL_NAME.to_owned(), jobs.map_or(Slots::Cores, Slots::Jobs))];
     };
-    // An agent sees all cores of the machine, so its share has to be counted out here.
-    let share = (cores / count).max(1);
-    let slots = Slots::Exactly(jobs.map_or(share, |jobs| jobs.resolve(share)));
+    // Each agent would detect all cores of the machine, so its share must be set explicitly.
+    let cores_per_agent = (cores / count).max(1);
+    let slots = Slots::Exactly(jobs.map_or(cores_per_agent, |jobs| jobs.resolve(cores_per_agent)));
     match count {
         1 => vec![agent(LOCAL_NAME.to_owned(), slots)],
         _ => (1..=count).map(|number| agent(format!("local-{number}"), slots)).collect(),
     }
 }
 
-/// Says what decided where the command runs. `hosts` are those of the file or the list.
-fn source(options: &HostRequest, hosts: &[Host], file: Option<&ClusterFile>) -> Option<String> {
-    let count = counted(hosts.len() as u64, "host");
-    let agents = options.local.map(|agents| counted(agents.unwrap_or(1).into(), "local agent"));
-    let lent = options.slurm.as_ref().map(|asked| match asked {
-        Some(asked) => format!("Slurm nodes ({})", printable(asked)),
+/// Describes where the hosts came from, or returns `None` if no hosts were specified.
+///
+/// `hosts` contains only the hosts from the cluster file or the host lists.
+fn format_summary(request: &HostRequest, hosts: &[Host], file: Option<&ClusterFile>) -> Option<String> {
+    let count = pluralize(hosts.len() as u64, "host");
+    let local_agents = request.local.map(|agent_count| pluralize(agent_count.unwrap_or(1).into(), "local agent"));
+    let slurm_nodes = request.slurm.as_ref().map(|srun_options| match srun_options {
+        Some(srun_options) => format!("Slurm nodes ({})", printable(srun_options)),
         None => "the nodes of the current Slurm allocation".to_owned(),
     });
-    let pods = options.kubernetes.as_ref().map(|settings| format!("Kubernetes pods ({})", printable(settings)));
-    let agents = [agents, lent, pods].into_iter().flatten().reduce(|agents, lent| format!("{agents} and {lent}"));
-    let option = if options.hosts.is_empty() { "--sshloginfile" } else { "--hosts" };
+    let pods = request.kubernetes.as_ref().map(|settings| format!("Kubernetes pods ({})", printable(settings)));
+    let extra_hosts =
+        [local_agents, slurm_nodes, pods].into_iter().flatten().reduce(|left, right| format!("{left} and {right}"));
+    let option_name = if request.hosts.is_empty() { "--sshloginfile" } else { "--hosts" };
     let hosts = match file {
-        None if hosts.is_empty() => return agents.map(|agents| format!("hosts: {agents}")),
-        None => format!("{option} ({count})"),
-        Some(file) if !options.lists_hosts() => format!("{} ({count})", file.words()),
+        None if hosts.is_empty() => return extra_hosts.map(|extra_hosts| format!("hosts: {extra_hosts}")),
+        None => format!("{option_name} ({count})"),
+        Some(file) if !request.has_host_lists() => format!("{} ({count})", file.description()),
         Some(file) => match hosts.iter().filter(|host| file.cluster.find_host(&host.name).is_some()).count() {
-            0 => format!("{option} ({count}; settings from {})", file.words()),
-            named if named == hosts.len() => format!("{option} ({count} from {})", file.words()),
-            named => format!("{option} ({count}, including {named} from {})", file.words()),
+            0 => format!("{option_name} ({count}; settings from {})", file.description()),
+            file_host_count if file_host_count == hosts.len() => {
+                format!("{option_name} ({count} from {})", file.description())
+            }
+            file_host_count => {
+                format!("{option_name} ({count}, including {file_host_count} from {})", file.description())
+            }
         },
     };
-    let agents = agents.map(|agents| format!(" and {agents}")).unwrap_or_default();
-    Some(format!("hosts: {hosts}{agents}"))
+    let suffix = extra_hosts.map(|extra_hosts| format!(" and {extra_hosts}")).unwrap_or_default();
+    Some(format!("hosts: {hosts}{suffix}"))
 }

@@ -1,59 +1,60 @@
-//! Compares what tasks request with what is known of hosts before they are contacted.
+//! Checks the resource requests of tasks against the hosts' configuration, before any host is contacted.
 
 use titan_config::Diagnostic;
 use titan_config::cluster::labels::labels;
 use titan_config::cluster::slots::Slots;
 use titan_config::cluster::{Cluster, Host, Reach};
-use titan_config::text::counted;
+use titan_config::text::pluralize;
 use titan_config::units::human_size;
-use titan_manager::{Capacity, Request};
-use titan_proto::command::WHOLE_GPU;
+use titan_manager::{ResourceRequest, WorkerCapacity};
+use titan_proto::command::THOUSANDTHS_PER_GPU;
 
-use crate::batch::{Batch, Job, Values};
+use crate::batch::{Batch, Job, JobValues};
 
-/// Known properties of a host. Unknown ones have no bound.
+/// The properties of a host that are known without contacting it. Unknown capacities are treated as unlimited.
 #[derive(Debug, Clone)]
-pub struct KnownHost {
-    pub(crate) capacity: Capacity,
-    /// True for this machine, whose operating system is known.
-    pub(crate) is_here: bool,
+pub struct StaticHostInfo {
+    pub(crate) capacity: WorkerCapacity,
+    /// Whether this is the local machine, whose operating system and architecture are known.
+    pub(crate) is_local: bool,
 }
 
-impl KnownHost {
-    /// Returns the hosts of a cluster.
-    pub(crate) fn all(cluster: &Cluster) -> Vec<Self> {
-        let share = cluster.local_share_bytes();
-        cluster.hosts.iter().map(|host| Self::of(host, share)).collect()
+impl StaticHostInfo {
+    /// Returns the properties of each host in `cluster`, in order.
+    pub(crate) fn for_cluster(cluster: &Cluster) -> Vec<Self> {
+        let local_share_bytes = cluster.local_share_bytes();
+        cluster.hosts.iter().map(|host| Self::new(host, local_share_bytes)).collect()
     }
 
-    fn of(host: &Host, share: u64) -> Self {
-        let is_here = host.reach == Reach::Local;
-        let cores = if is_here { titan_platform::machine::cores() } else { u32::MAX };
+    fn new(host: &Host, local_share_bytes: u64) -> Self {
+        let is_local = host.reach == Reach::Local;
+        let cores = if is_local { titan_platform::machine::cores() } else { u32::MAX };
         let memory_bytes = host.memory.into_iter().chain(host.pod_memory_bytes()).min().unwrap_or(u64::MAX);
-        let target = if is_here { titan_platform::machine::target() } else { String::new() };
+        let target = if is_local { titan_platform::machine::target() } else { String::new() };
         let slots = match host.slots {
             Slots::Exactly(slots) => slots,
             Slots::Cores | Slots::Jobs(_) => 0,
         };
-        let capacity = Capacity {
+        let capacity = WorkerCapacity {
             slots,
             cores,
-            memory_bytes: if is_here { memory_bytes.min(share) } else { memory_bytes },
+            memory_bytes: if is_local { memory_bytes.min(local_share_bytes) } else { memory_bytes },
             resources: host.resources.clone(),
             labels: labels(&host.name, &target, &host.labels),
             gpus: host.allocated_gpus(),
-            loan: None,
+            allocation: None,
         };
-        Self { capacity, is_here }
+        Self { capacity, is_local }
     }
 
-    /// Checks whether the host may have what a task requests. It may have what isn't known.
-    pub(crate) fn may_meet(&self, request: &Request) -> bool {
+    /// Returns `false` if the host definitely cannot satisfy `request`. Unknown properties are assumed to be
+    /// sufficient.
+    pub(crate) fn may_satisfy(&self, request: &ResourceRequest) -> bool {
         let mut request = request.clone();
-        if !self.is_here {
-            request.wanted.retain(|condition| !["os", "arch"].contains(&condition.label.as_str()));
+        if !self.is_local {
+            request.constraints.retain(|constraint| !["os", "arch"].contains(&constraint.label.as_str()));
         }
-        self.capacity.meets(&request)
+        self.capacity.satisfies(&request)
     }
 }
 
@@ -61,9 +62,9 @@ impl KnownHost {
 pub enum RequirementError {
     #[error("no host meets the task's requirements")]
     NoHost,
-    #[error("each task needs {}, but the Slurm options request fewer", counted((*gpus).into(), "GPU"))]
+    #[error("each task needs {}, but the Slurm options request fewer", pluralize((*gpus).into(), "GPU"))]
     SlurmGpus { gpus: u32 },
-    #[error("each task needs {}, but the Kubernetes settings request fewer", counted((*gpus).into(), "GPU"))]
+    #[error("each task needs {}, but the Kubernetes settings request fewer", pluralize((*gpus).into(), "GPU"))]
     PodGpus { gpus: u32 },
     #[error("each task needs {} of memory, but a pod has {}", human_size(*task_bytes), human_size(*pod_bytes))]
     PodMemory { task_bytes: u64, pod_bytes: u64 },
@@ -81,19 +82,21 @@ impl Diagnostic for RequirementError {
 }
 
 impl Batch {
-    /// Gives each host that may meet the request of `job` a copy of it with one task, and removes the other hosts.
+    /// Replaces the batch's jobs with one single-task copy of `job` per eligible host, and removes the ineligible
+    /// hosts.
     pub fn run_on_each_host(&mut self, job: &Job) -> Result<(), RequirementError> {
-        let mut known = KnownHost::all(&self.cluster).into_iter();
-        self.cluster.hosts.retain(|_| known.next().is_some_and(|host| host.may_meet(&job.request)));
-        let on_host = |host: &Host| Job { values: Values::OnHost(host.name.clone()), ..job.clone() };
-        self.jobs = self.cluster.hosts.iter().map(on_host).collect();
+        let mut host_infos = StaticHostInfo::for_cluster(&self.cluster).into_iter();
+        self.cluster.hosts.retain(|_| host_infos.next().is_some_and(|host| host.may_satisfy(&job.request)));
+        let job_for_host = |host: &Host| Job { values: JobValues::OnHost(host.name.clone()), ..job.clone() };
+        self.jobs = self.cluster.hosts.iter().map(job_for_host).collect();
         if self.jobs.is_empty() { Err(RequirementError::NoHost) } else { Ok(()) }
     }
 
-    /// Rejects a request if all hosts are Slurm nodes or pods that would be allocated with too few GPUs or too little memory.
-    pub fn check_allocations(&self, request: &Request) -> Result<(), RequirementError> {
+    /// Rejects a request if all hosts are Slurm nodes or pods that would be allocated with too few GPUs or too little
+    /// memory.
+    pub fn check_allocations(&self, request: &ResourceRequest) -> Result<(), RequirementError> {
         let hosts = &self.cluster.hosts;
-        let gpus = request.gpu_thousandths.div_ceil(WHOLE_GPU);
+        let gpus = request.gpu_thousandths.div_ceil(THOUSANDTHS_PER_GPU);
         let Some(first) = hosts.first() else { return Ok(()) };
         if hosts.iter().all(|host| host.allocated_gpus().is_some_and(|allocated| allocated < gpus)) {
             return Err(match first.pod() {

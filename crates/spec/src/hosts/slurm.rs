@@ -1,4 +1,4 @@
-//! `--slurm`: nodes that Slurm is asked for, or those of the job that titan itself runs in.
+//! `--slurm`: nodes that Titan requests from Slurm, or the nodes of the allocation that Titan is running in.
 
 use std::env;
 use std::process::{Command, Stdio};
@@ -12,28 +12,30 @@ use titan_config::text::printable;
 use super::{HostError, with_slots};
 
 /// Returns the hosts for `--slurm`.
-pub(super) fn nodes(words: Option<&str>, jobs: Option<Jobs>) -> Result<Vec<Host>, HostError> {
-    let asked = parse_srun_options(words.unwrap_or_default())?;
-    // Keys of a host that don't come from the words.
-    let like = with_slots(Host::new(NAME, Reach::Local), None, jobs);
-    match (words, env::var("SLURM_JOB_NODELIST")) {
-        (None, Ok(list)) => Ok(own_nodes(&list)?.into_iter().map(|node| own(&asked, &like, node)).collect()),
+pub(super) fn node_hosts(srun_args: Option<&str>, jobs: Option<Jobs>) -> Result<Vec<Host>, HostError> {
+    let options = parse_srun_options(srun_args.unwrap_or_default())?;
+    // Supplies the host settings that the `srun` options do not determine.
+    let template = with_slots(Host::new(NAME, Reach::Local), None, jobs);
+    match (srun_args, env::var("SLURM_JOB_NODELIST")) {
+        (None, Ok(list)) => {
+            Ok(expand_node_list(&list)?.into_iter().map(|node| allocated_host(&options, &template, node)).collect())
+        }
         (None, Err(_)) => Err(HostError::NoAllocation),
-        (Some(_), _) => Ok(asked.hosts(&like, asked.max_nodes())),
+        (Some(_), _) => Ok(options.hosts(&template, options.max_nodes())),
     }
 }
 
-/// Returns a node of the job that titan runs in.
-fn own(asked: &Asked, like: &Host, node: String) -> Host {
-    let mut host = asked.hosts(&Host { name: node.clone(), ..like.clone() }, 1).remove(0);
-    if let Reach::Slurm(lent) = &mut host.reach {
-        lent.node = Some(node);
+/// Returns the host for one node of the current allocation.
+fn allocated_host(options: &Asked, template: &Host, node: String) -> Host {
+    let mut host = options.hosts(&Host { name: node.clone(), ..template.clone() }, 1).remove(0);
+    if let Reach::Slurm(slurm_node) = &mut host.reach {
+        slurm_node.node = Some(node);
     }
     host
 }
 
-/// Has Slurm spell out a list such as `n[1-4]`.
-fn own_nodes(list: &str) -> Result<Vec<String>, HostError> {
+/// Expands a Slurm node list such as `n[1-4]` by running `scontrol`.
+fn expand_node_list(list: &str) -> Result<Vec<String>, HostError> {
     let mut scontrol = Command::new("scontrol");
     let output =
         scontrol.args(["show", "hostnames", list]).stdin(Stdio::null()).output().map_err(HostError::Scontrol)?;

@@ -1,155 +1,165 @@
-//! The local write-ahead log. A thread syncs it, and commits together everything that was appended during the last sync.
-//! Positions are offsets in the file.
+//! The local write-ahead log. A background thread syncs it using group commit: entries appended during one sync are
+//! committed together by the next. Positions are file offsets.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Weak};
 use std::{io, thread};
 
-use titan_agent::faults::checkpoint;
-use titan_config::paths::named;
-use titan_manager::journal::{self, Entry, JournalError};
+use titan_agent::faults::inject_in_thread;
+use titan_config::paths::error_with_path;
+use titan_manager::journal::{self, JournalEntry, JournalError};
 use titan_platform::sync::lock;
-use titan_wal::{GroupCommit, Storage};
+use titan_wal::{GroupCommit, WalStorage};
 use tokio::sync::{mpsc, watch};
 
-use super::{Committed, FILE, Log, copy_of};
-use crate::disk::{sync, sync_files, sync_folders_of};
+use super::{BatchLog, CommitStatus, JOURNAL_FILE, clone_io_error};
+use crate::disk::{sync, sync_files, sync_parent_dirs};
 use crate::system::System;
 
-/// Marks a journal that has failed, so that any of its last entries may be missing.
-pub(crate) const UNSURE: &str = "journal.unsure";
-/// Number of buffered entries that are encoded as one frame without waiting for a flush.
-const MAX_BUFFERED: usize = 256;
+/// Marker file that is created when the journal fails, to show that its last entries may be missing.
+pub(crate) const JOURNAL_FAILED_MARKER: &str = "journal.unsure";
+/// Once this many entries are buffered, they are encoded as a frame without waiting for a flush.
+const MAX_BUFFERED_ENTRIES: usize = 256;
 
 #[derive(Debug)]
-pub(super) struct Wal {
+pub(super) struct LocalLog {
     path: PathBuf,
-    storage: Arc<dyn Storage>,
-    writer: Mutex<Writer>,
-    /// Held for a whole sync: a second one must not commit entries whose files the first is still syncing.
-    syncing: Mutex<()>,
-    wake: mpsc::Sender<()>,
-    publisher: watch::Sender<Committed>,
-    committed: watch::Receiver<Committed>,
+    storage: Arc<dyn WalStorage>,
+    writer: Mutex<LocalLogWriter>,
+    /// Held for the duration of a sync, so that a concurrent sync cannot commit entries whose files are still being
+    /// synced.
+    sync_lock: Mutex<()>,
+    wake_sender: mpsc::Sender<()>,
+    commit_sender: watch::Sender<CommitStatus>,
+    committed: watch::Receiver<CommitStatus>,
 }
 
 #[derive(Debug)]
-struct Writer {
-    journal: journal::Journal,
-    buffered: Vec<Entry>,
-    /// True if something was appended that would be lost if this process were killed.
+struct LocalLogWriter {
+    journal: journal::JournalFile,
+    buffered: Vec<JournalEntry>,
+    /// Whether any appended entries would be lost if this process were killed.
     is_unflushed: bool,
     /// Files that must be synced before the appended entries.
-    files: Vec<PathBuf>,
+    files_to_sync: Vec<PathBuf>,
     failure: Option<Arc<io::Error>>,
 }
 
-impl Wal {
+impl LocalLog {
     pub(super) fn open(
         system: &Arc<dyn System>,
-        directory: &Path,
-        take: impl FnMut(Entry, bool),
+        batch_dir: &Path,
+        visit: impl FnMut(JournalEntry, bool),
     ) -> Result<Arc<Self>, JournalError> {
-        let path = directory.join(FILE);
+        let path = batch_dir.join(JOURNAL_FILE);
         let storage = system.open_log(&path)?;
-        let journal = journal::Journal::open(Arc::clone(&storage), take)?;
-        sync(directory)?;
-        let (wake, woken) = mpsc::channel(1);
-        let (publisher, committed) = watch::channel(Ok(journal.written()));
-        let writer = Writer { journal, buffered: Vec::new(), is_unflushed: false, files: Vec::new(), failure: None };
+        let journal = journal::JournalFile::open(Arc::clone(&storage), visit)?;
+        sync(batch_dir)?;
+        let (wake_sender, wake_receiver) = mpsc::channel(1);
+        let (commit_sender, committed) = watch::channel(Ok(journal.len_bytes()));
+        let writer = LocalLogWriter {
+            journal,
+            buffered: Vec::new(),
+            is_unflushed: false,
+            files_to_sync: Vec::new(),
+            failure: None,
+        };
         let writer = Mutex::new(writer);
-        let syncing = Mutex::new(());
-        let wal = Arc::new(Self { path, storage, writer, syncing, wake, publisher, committed });
-        system.spawn_thread("journal", Box::pin(keep_synced(Arc::clone(system), Arc::downgrade(&wal), woken)))?;
+        let sync_lock = Mutex::new(());
+        let wal = Arc::new(Self { path, storage, writer, sync_lock, wake_sender, commit_sender, committed });
+        system.spawn_thread(
+            "journal",
+            Box::pin(run_sync_loop(Arc::clone(system), Arc::downgrade(&wal), wake_receiver)),
+        )?;
         Ok(wal)
     }
 
-    /// Encodes the buffered entries. Returns false if the journal has failed.
-    fn encode(&self, writer: &mut Writer) -> bool {
-        let encoded = writer.journal.append(&writer.buffered);
+    /// Encodes the buffered entries. Returns `false` if the journal has failed.
+    fn encode_buffered(&self, writer: &mut LocalLogWriter) -> bool {
+        let result = writer.journal.append(&writer.buffered);
         writer.buffered.clear();
-        self.check(writer, encoded.map(drop))
+        self.fail_on_error(writer, result.map(drop))
     }
 
-    /// Writes everything to the file, and returns its end.
-    fn write(&self, writer: &mut Writer) -> Option<u64> {
-        if std::mem::take(&mut writer.is_unflushed) && self.encode(writer) {
-            let flushed = writer.journal.flush();
-            self.check(writer, flushed);
+    /// Writes all appended entries to the file. Returns the end offset, or `None` if the journal has failed.
+    fn write_to_file(&self, writer: &mut LocalLogWriter) -> Option<u64> {
+        if std::mem::take(&mut writer.is_unflushed) && self.encode_buffered(writer) {
+            let result = writer.journal.flush();
+            self.fail_on_error(writer, result);
         }
-        writer.failure.is_none().then(|| writer.journal.written())
+        writer.failure.is_none().then(|| writer.journal.len_bytes())
     }
 
-    fn check(&self, writer: &mut Writer, outcome: Result<(), JournalError>) -> bool {
-        if let Err(error) = outcome {
+    fn fail_on_error(&self, writer: &mut LocalLogWriter, result: Result<(), JournalError>) -> bool {
+        if let Err(error) = result {
             self.fail(writer, &io::Error::other(error));
         }
         writer.failure.is_none()
     }
 
-    fn fail(&self, writer: &mut Writer, error: &io::Error) {
+    fn fail(&self, writer: &mut LocalLogWriter, error: &io::Error) {
         writer.journal.fail();
-        // Best effort: the disk may refuse this too.
-        let _ = File::create(self.path.with_file_name(UNSURE));
-        let failure = writer.failure.get_or_insert_with(|| Arc::new(named(&self.path, error)));
-        let _ = self.publisher.send_replace(Err(Arc::clone(failure)));
+        // Best effort: the same disk error may prevent this too.
+        let _ = File::create(self.path.with_file_name(JOURNAL_FAILED_MARKER));
+        let failure = writer.failure.get_or_insert_with(|| Arc::new(error_with_path(&self.path, error)));
+        let _ = self.commit_sender.send_replace(Err(Arc::clone(failure)));
     }
 }
 
-impl Log for Wal {
-    fn append(&self, entries: &mut dyn Iterator<Item = Entry>, result: Option<PathBuf>) -> u64 {
+impl BatchLog for LocalLog {
+    fn append(&self, entries: &mut dyn Iterator<Item = JournalEntry>, result_file: Option<PathBuf>) -> u64 {
         let mut writer = lock(&self.writer);
-        writer.files.extend(result);
+        writer.files_to_sync.extend(result_file);
         writer.buffered.extend(entries);
         writer.is_unflushed = true;
-        if writer.buffered.len() >= MAX_BUFFERED && !self.encode(&mut writer) {
+        if writer.buffered.len() >= MAX_BUFFERED_ENTRIES && !self.encode_buffered(&mut writer) {
             return u64::MAX;
         }
         // Buffered entries are written together, so any position beyond the current end covers them all.
-        writer.journal.written() + u64::from(!writer.buffered.is_empty())
+        writer.journal.len_bytes() + u64::from(!writer.buffered.is_empty())
     }
 
     fn flush(&self) -> Option<u64> {
         let mut writer = lock(&self.writer);
         let needs_sync = writer.is_unflushed;
-        let end = self.write(&mut writer);
-        // The sync thread takes this lock first.
+        let end = self.write_to_file(&mut writer);
+        // Unlock before waking the sync thread, which needs this lock right away.
         drop(writer);
         if needs_sync {
-            let _ = self.wake.try_send(());
+            let _ = self.wake_sender.try_send(());
         }
         end
     }
 
     fn sync(&self) -> io::Result<()> {
-        let _syncing = lock(&self.syncing);
+        let _sync_guard = lock(&self.sync_lock);
         let mut writer = lock(&self.writer);
         let is_uncommitted = |end: &u64| self.committed.borrow().as_ref().is_ok_and(|committed| committed < end);
-        if let Some(end) = self.write(&mut writer).filter(is_uncommitted) {
-            let files = std::mem::take(&mut writer.files);
+        if let Some(end) = self.write_to_file(&mut writer).filter(is_uncommitted) {
+            let files = std::mem::take(&mut writer.files_to_sync);
             drop(writer);
-            let synced = sync_files(&files).and_then(|()| sync_folders_of(&files)).and_then(|()| self.storage.sync());
+            let result = sync_files(&files).and_then(|()| sync_parent_dirs(&files)).and_then(|()| self.storage.sync());
             writer = lock(&self.writer);
-            match synced {
+            match result {
                 Ok(()) if writer.failure.is_none() => {
-                    writer.journal.note_synced(end);
-                    let _ = self.publisher.send_replace(Ok(end));
+                    writer.journal.mark_synced(end);
+                    let _ = self.commit_sender.send_replace(Ok(end));
                 }
                 Ok(()) => {}
                 Err(error) => self.fail(&mut writer, &error),
             }
         }
-        writer.failure.as_deref().map_or(Ok(()), |failure| Err(copy_of(failure)))
+        writer.failure.as_deref().map_or(Ok(()), |failure| Err(clone_io_error(failure)))
     }
 
-    fn committed(&self) -> &watch::Receiver<Committed> {
+    fn committed(&self) -> &watch::Receiver<CommitStatus> {
         &self.committed
     }
 }
 
-/// Fails the journal if the sync thread panics, so that nobody waits for a commit that never comes.
-struct FailOnPanic(Weak<Wal>);
+/// Fails the journal if the sync thread panics, so that waiters get an error instead of hanging.
+struct FailOnPanic(Weak<LocalLog>);
 
 impl Drop for FailOnPanic {
     fn drop(&mut self) {
@@ -162,16 +172,16 @@ impl Drop for FailOnPanic {
 }
 
 /// Syncs after each flush, until the journal is dropped.
-async fn keep_synced(system: Arc<dyn System>, wal: Weak<Wal>, mut woken: mpsc::Receiver<()>) {
-    let wal = FailOnPanic(wal);
+async fn run_sync_loop(system: Arc<dyn System>, wal: Weak<LocalLog>, mut wake_receiver: mpsc::Receiver<()>) {
+    let guard = FailOnPanic(wal);
     let mut group_commit = GroupCommit::new(system.uptime());
-    while woken.recv().await.is_some() {
-        checkpoint();
-        if let Some(delay) = group_commit.delay(system.uptime()) {
+    while wake_receiver.recv().await.is_some() {
+        inject_in_thread();
+        if let Some(delay) = group_commit.next_sync_delay(system.uptime()) {
             system.sleep(delay).await;
         }
-        let _ = woken.try_recv();
-        let Some(wal) = wal.0.upgrade() else { return };
+        let _ = wake_receiver.try_recv();
+        let Some(wal) = guard.0.upgrade() else { return };
         // An error is published through `committed`.
         let _ = wal.sync();
     }
@@ -182,72 +192,86 @@ mod tests {
     use titan_proto::id::{JobId, TaskId};
 
     use super::*;
-    use crate::journal::Journal;
-    use crate::system::Os;
+    use crate::journal::BatchJournal;
+    use crate::system::RealSystem;
 
     fn system() -> Arc<dyn System> {
-        Arc::new(Os)
+        Arc::new(RealSystem)
     }
 
-    fn told(index: u32) -> Entry {
-        Entry::Told { task: TaskId { job: JobId(0), index } }
+    fn reported_entry(index: u32) -> JournalEntry {
+        JournalEntry::TaskReported { task: TaskId { job: JobId(0), index } }
     }
 
     #[test]
-    fn what_was_noted_becomes_durable_and_is_there_afterwards() {
-        let folder = tempfile::tempdir().unwrap();
-        let result = folder.path().join("result");
-        std::fs::write(&result, "x").unwrap();
-        let journal = Journal::open(&system(), folder.path(), |_, _| panic!("it is new")).unwrap();
-        // A file that is there no more is nothing to wait for.
-        let files = [result, folder.path().join("gone")];
-        let note = |index| journal.write([told(index)], Some(files[index as usize % 2].clone()));
-        let numbers: Vec<u64> = (0..100).map(note).collect();
-        assert!(numbers.is_sorted_by(|a, b| a < b), "{numbers:?}");
+    fn synced_entries_survive_reopen() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let result_file = temp_dir.path().join("result");
+        std::fs::write(&result_file, "x").unwrap();
+        let journal =
+            BatchJournal::open(&system(), temp_dir.path(), |_, _| panic!("a new journal has no entries")).unwrap();
+        // A missing result file must not block the commit.
+        let files = [result_file, temp_dir.path().join("gone")];
+        let write_entry = |index| journal.write([reported_entry(index)], Some(files[index as usize % 2].clone()));
+        let positions: Vec<u64> = (0..100).map(write_entry).collect();
+        assert!(positions.is_sorted_by(|a, b| a < b), "{positions:?}");
         journal.sync().unwrap();
-        let last = numbers[99];
-        assert_eq!((journal.committed_now(), *journal.committed().borrow().as_ref().unwrap()), (last, last));
+        let last = positions[99];
+        assert_eq!((journal.committed_position(), *journal.committed().borrow().as_ref().unwrap()), (last, last));
         drop(journal);
         let mut entries = Vec::new();
-        Journal::open(&system(), folder.path(), |entry, _| entries.push(entry)).unwrap();
-        assert_eq!(entries, (0..100).map(told).collect::<Vec<_>>());
+        BatchJournal::open(&system(), temp_dir.path(), |entry, _| entries.push(entry)).unwrap();
+        assert_eq!(entries, (0..100).map(reported_entry).collect::<Vec<_>>());
     }
 
     #[test]
-    fn what_is_noted_soon_is_durable_together_and_takes_one_frame() {
-        let folder = tempfile::tempdir().unwrap();
-        let journal = Journal::open(&system(), folder.path(), |_, _| panic!("it is new")).unwrap();
-        let begin = journal.committed_now();
+    fn buffered_entries_commit_together_in_one_frame() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let journal =
+            BatchJournal::open(&system(), temp_dir.path(), |_, _| panic!("a new journal has no entries")).unwrap();
+        let start = journal.committed_position();
         for index in 0..10 {
-            journal.write([told(index)], None);
+            journal.write([reported_entry(index)], None);
         }
         journal.sync().unwrap();
-        let before = journal.committed_now();
-        // The last ten, and then more than is gathered.
-        let all = 20 + 2 * MAX_BUFFERED as u32;
-        for (range, most_bytes) in [(10..20, (before - begin) / 2), (20..all, u64::MAX)] {
-            let before = journal.committed_now();
-            let noted: Vec<u64> = range.map(|index| journal.append([told(index)], None)).collect();
-            assert!(noted.iter().all(|at| *at > before), "not on the disk: {noted:?}, {before}");
+        let after_flushed_writes = journal.committed_position();
+        // Ten buffered entries share a frame, so they take at most half the space of the ten flushed above. The second
+        // round overflows the buffer.
+        let entry_count = 20 + 2 * MAX_BUFFERED_ENTRIES as u32;
+        for (range, max_bytes) in [(10..20, (after_flushed_writes - start) / 2), (20..entry_count, u64::MAX)] {
+            let committed_before = journal.committed_position();
+            let positions: Vec<u64> = range.map(|index| journal.append([reported_entry(index)], None)).collect();
+            assert!(
+                positions.iter().all(|position| *position > committed_before),
+                "committed too early: {positions:?}, {committed_before}"
+            );
             journal.sync().unwrap();
-            let durable = journal.committed_now();
-            assert!(noted.iter().all(|at| *at <= durable), "on the disk: {noted:?}, {durable}");
-            assert!(durable - before <= most_bytes, "{} bytes, at most {most_bytes}", durable - before);
+            let committed = journal.committed_position();
+            assert!(
+                positions.iter().all(|position| *position <= committed),
+                "not committed: {positions:?}, {committed}"
+            );
+            assert!(
+                committed - committed_before <= max_bytes,
+                "{} bytes, at most {max_bytes}",
+                committed - committed_before
+            );
         }
         drop(journal);
         let mut entries = Vec::new();
-        Journal::open(&system(), folder.path(), |entry, _| entries.push(entry)).unwrap();
-        assert_eq!(entries, (0..all).map(told).collect::<Vec<_>>());
+        BatchJournal::open(&system(), temp_dir.path(), |entry, _| entries.push(entry)).unwrap();
+        assert_eq!(entries, (0..entry_count).map(reported_entry).collect::<Vec<_>>());
     }
 
     #[test]
-    fn a_failure_is_told_to_all_who_wait() {
-        let folder = tempfile::tempdir().unwrap();
-        let journal = Journal::open(&system(), folder.path(), |_, _| ()).unwrap();
-        let long = Entry::Taken { task: TaskId { job: JobId(0), index: 0 }, values: vec![vec![0; 2 << 20]] };
+    fn failure_is_reported_to_all_waiters() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let journal = BatchJournal::open(&system(), temp_dir.path(), |_, _| ()).unwrap();
+        let oversized =
+            JournalEntry::ValuesRead { task: TaskId { job: JobId(0), index: 0 }, values: vec![vec![0; 2 << 20]] };
         assert!(journal.flush());
-        assert_eq!(journal.write([long], None), u64::MAX);
-        assert!(!journal.flush(), "nothing may be sent that rests on it");
+        assert_eq!(journal.write([oversized], None), u64::MAX);
+        assert!(!journal.flush(), "flush must report the failure");
         let error = journal.sync().unwrap_err().to_string();
         assert!(error.contains("journal: an entry is too long"), "{error}");
         assert!(journal.committed().borrow().is_err());

@@ -1,13 +1,13 @@
-//! Stores results in the batch directory. A result is written as it arrives ([`arrivals`]), is assigned to its
-//! task once it is accepted, and is read by the sink in any order.
+//! Stores task results in the batch directory. A result is written as it arrives ([`writer`]) and is assigned to its
+//! task once the manager accepts it. The sink can then read results in any order.
 //!
-//! Small results share pack files ([`packs`]). A larger one has its own file, named first after its attempt and then
-//! after its task. Only the first bytes of incoming results are held in memory. [`kept`] retains the output of
-//! delivered results.
+//! Small results share pack files ([`packs`]). A large result has its own file, which is named after its attempt at
+//! first and renamed after its task when assigned. Only the first few kilobytes of an incoming result are held in
+//! memory. [`retained_output`] retains the output of delivered results.
 
-pub mod arrivals;
-pub mod kept;
 mod packs;
+pub mod retained_output;
+pub mod writer;
 
 use std::cell::RefCell;
 use std::fs::{self, File};
@@ -18,45 +18,45 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use titan_collections::SortedMap;
-use titan_config::paths::named;
+use titan_config::paths::error_with_path;
 use titan_platform::sync::lock;
-use titan_proto::capture::{Channel, Splitter};
+use titan_proto::capture::{CaptureChannel, RecordSplitter};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::ResultSummary;
 
-use crate::make_folders;
-use arrivals::Writer;
-use packs::{MAX_SMALL_BYTES, Packs};
+use crate::create_private_dir_all;
+use packs::{MAX_SMALL_RESULT_BYTES, PackStore};
+use writer::SpoolWriter;
 
-/// Folder in a batch's directory for results that the sinks haven't taken.
-pub(crate) const SPOOL: &str = "spool";
-/// Folder in a batch's directory for small results, and for what tasks have printed, in case somebody asks later.
-const KEPT: &str = "kept";
+/// Subdirectory of the batch directory for results that the sinks have not consumed yet.
+pub(crate) const SPOOL_DIR: &str = "spool";
+/// Subdirectory of the batch directory for pack files and for the output that is retained for `titan logs`.
+const RETAINED_DIR: &str = "kept";
 
-/// Files that a reader keeps open: a row of tiles, and fewer than a shell's usual limit of 1,024.
+/// Maximum number of files that a reader keeps open. Enough for a row of tiles, and well below the usual descriptor
+/// limit of 1,024.
 const MAX_OPEN_FILES: usize = 256;
 
-/// Bytes read at once.
-const READ_BYTES: usize = 256 << 10;
-/// Bytes of a task's stdout and stderr that are read at once.
-const OUTPUT_READ_BYTES: usize = 64 << 10;
-/// End of the names of files whose results don't count yet.
-const PART: &str = ".part";
+const READ_BUFFER_BYTES: usize = 256 << 10;
+/// Buffer size for reading a task's stdout and stderr.
+const OUTPUT_BUFFER_BYTES: usize = 64 << 10;
+/// File name suffix of results that have not been assigned to a task yet.
+const PARTIAL_SUFFIX: &str = ".part";
 
-/// The place for results. Clones share it.
+/// On-disk storage for task results. Clones share the same state.
 #[derive(Debug, Clone)]
 pub struct Spool {
-    pub(crate) folder: PathBuf,
-    packs: Arc<Mutex<Packs>>,
-    /// The directory for retained output, and how much of it belongs to discarded attempts.
+    pub(crate) dir: PathBuf,
+    packs: Arc<Mutex<PackStore>>,
+    /// The directory for retained output, and the number of bytes in it that belong to discarded attempts.
     retained: Arc<(PathBuf, AtomicU64)>,
 }
 
-/// A result, to be read from its beginning.
+/// An open result, positioned at its start.
 #[derive(Debug)]
 pub enum StoredResult {
     Small(Cursor<Vec<u8>>),
-    Long(File),
+    Large(File),
 }
 
 impl StoredResult {
@@ -64,14 +64,14 @@ impl StoredResult {
     pub fn stored_bytes(&self) -> io::Result<u64> {
         match self {
             Self::Small(result) => Ok(result.get_ref().len() as u64),
-            Self::Long(file) => Ok(file.metadata()?.len()),
+            Self::Large(file) => Ok(file.metadata()?.len()),
         }
     }
 
     pub fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         match self {
             Self::Small(result) => result.get_ref().get(offset as usize..).unwrap_or_default().read_exact(buffer),
-            Self::Long(file) => file.read_exact_at(buffer, offset),
+            Self::Large(file) => file.read_exact_at(buffer, offset),
         }
     }
 }
@@ -80,312 +80,323 @@ impl Read for StoredResult {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         match self {
             Self::Small(result) => result.read(buffer),
-            Self::Long(file) => file.read(buffer),
+            Self::Large(file) => file.read(buffer),
         }
     }
 }
 
-pub fn spool_of(batch: &Path) -> Spool {
-    Spool::new(batch.join(SPOOL), batch.join(KEPT))
+pub fn batch_spool(batch_dir: &Path) -> Spool {
+    Spool::new(batch_dir.join(SPOOL_DIR), batch_dir.join(RETAINED_DIR))
 }
 
 impl Spool {
-    /// Makes a spool in `folder`, which has to be there before anything is written. Small results go to `packs`, which
-    /// is made for them.
-    pub fn new(folder: PathBuf, packs: PathBuf) -> Self {
+    /// Creates a spool in `dir`, which must exist before anything is written. Small results go to `packs_dir`, which is
+    /// created on demand.
+    pub fn new(dir: PathBuf, packs_dir: PathBuf) -> Self {
         Self {
-            folder,
-            retained: Arc::new((packs.clone(), AtomicU64::new(0))),
-            packs: Arc::new(Mutex::new(Packs::new(packs))),
+            dir,
+            retained: Arc::new((packs_dir.clone(), AtomicU64::new(0))),
+            packs: Arc::new(Mutex::new(PackStore::new(packs_dir))),
         }
     }
 
-    /// Retains what commands print from now on, for `titan logs`.
+    /// Enables retention of command output for `titan logs`.
     pub fn retain_output(&self) {
         self.packs().retains_output = true;
     }
 
-    /// Retains the printed part of a result that is about to be deleted. A failure is ignored, since the result does not count.
+    /// Retains the stdout and stderr of a result that is about to be discarded. This is best effort, so errors are
+    /// ignored.
     fn retain_discarded(&self, attempt: AttemptId, result: StoredResult) {
         if self.packs().retains_output {
-            let _ = kept::retain_discarded(&self.retained.0, attempt, result, &self.retained.1);
+            let _ = retained_output::retain_discarded(&self.retained.0, attempt, result, &self.retained.1);
         }
     }
 
-    /// Finds the small results that an earlier titan has left. `holders` says which attempt's result a task has.
-    pub(super) fn load(&self, holders: impl Iterator<Item = (TaskId, AttemptId)>) -> io::Result<()> {
+    /// Indexes the packs that a previous process wrote. `result_attempts` maps each task to the attempt that produced
+    /// its result.
+    pub(super) fn load(&self, result_attempts: impl Iterator<Item = (TaskId, AttemptId)>) -> io::Result<()> {
         let mut packs = self.packs();
         packs.load()?;
-        for (task, attempt) in holders {
-            packs.keep(attempt, task);
+        for (task, attempt) in result_attempts {
+            packs.assign(attempt, task);
         }
         Ok(())
     }
 
-    /// Makes the folders, for a batch that no titan has begun here.
-    pub fn prepare(&self) -> io::Result<()> {
-        make_folders(&self.folder)
+    /// Creates the spool directory if it does not exist.
+    pub fn create_dir(&self) -> io::Result<()> {
+        create_private_dir_all(&self.dir)
     }
 
-    /// Returns a writer for one session, which takes results as they arrive.
-    pub fn writer(&self, max_result_bytes: u64, max_parts: usize) -> Writer {
-        Writer::new(self.clone(), max_result_bytes, max_parts)
+    /// Returns a writer for the incoming results of one agent session.
+    pub fn writer(&self, max_result_bytes: u64, max_partials: usize) -> SpoolWriter {
+        SpoolWriter::new(self.clone(), max_result_bytes, max_partials)
     }
 
-    /// Gives an attempt's result to its task. An empty one has no file.
-    pub fn keep(&self, attempt: AttemptId, task: TaskId) -> io::Result<()> {
-        if self.packs().keep(attempt, task) {
+    /// Assigns an attempt's result to its task. An empty result has no file, so a missing file is not an error.
+    pub fn assign(&self, attempt: AttemptId, task: TaskId) -> io::Result<()> {
+        if self.packs().assign(attempt, task) {
             return Ok(());
         }
-        match fs::rename(self.part(attempt), self.result(task)) {
+        match fs::rename(self.partial_path(attempt), self.result_path(task)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            renamed => renamed,
+            result => result,
         }
     }
 
-    /// Opens a task's result. None: it is empty.
+    /// Opens a task's result. Returns `None` if the result is empty.
     pub fn open(&self, task: TaskId) -> io::Result<Option<StoredResult>> {
-        match self.packs().of_task(task)? {
+        match self.packs().read_task_result(task)? {
             Some(result) => Ok(Some(StoredResult::Small(Cursor::new(result)))),
-            None => open(&self.result(task)),
+            None => open_result_file(&self.result_path(task)),
         }
     }
 
-    /// Opens what an attempt has written so far. None: there is nothing, or it isn't there any more.
-    pub fn open_part(&self, attempt: AttemptId) -> io::Result<Option<StoredResult>> {
-        match self.packs().of_attempt(attempt)? {
+    /// Opens the data received so far from an attempt. Returns `None` if there is none, or if it was already assigned
+    /// or discarded.
+    pub fn open_partial(&self, attempt: AttemptId) -> io::Result<Option<StoredResult>> {
+        match self.packs().read_attempt_result(attempt)? {
             Some(result) => Ok(Some(StoredResult::Small(Cursor::new(result)))),
-            None => open(&self.part(attempt)),
+            None => open_result_file(&self.partial_path(attempt)),
         }
     }
 
-    /// True if there is a result of a task.
-    pub fn has(&self, task: TaskId) -> bool {
-        self.packs().path_of(task).is_some() || self.result(task).exists()
+    pub fn has_result(&self, task: TaskId) -> bool {
+        self.packs().task_pack_path(task).is_some() || self.result_path(task).exists()
     }
 
-    /// Checks that a task's result is as it was, and syncs it to the disk.
-    pub(crate) fn check(&self, task: TaskId, summary: ResultSummary) -> Result<(), Damaged> {
+    /// Checks a task's result against the length and CRC in `summary`, then syncs it to disk.
+    pub(crate) fn verify(&self, task: TaskId, summary: ResultSummary) -> Result<(), StoredResultError> {
         let Some(mut result) = self.open(task)? else {
-            return Err(if self.packs().torn().is_some() { Damaged::Changed } else { Damaged::Missing });
+            return Err(if self.packs().torn_pack_path().is_some() {
+                StoredResultError::Corrupt
+            } else {
+                StoredResultError::Missing
+            });
         };
         let mut crc = crc32fast::Hasher::new();
-        let mut bytes = 0;
-        let mut buffer = vec![0; READ_BYTES];
+        let mut total_bytes = 0;
+        let mut buffer = vec![0; READ_BUFFER_BYTES];
         loop {
             match result.read(&mut buffer)? {
                 0 => break,
                 length => {
-                    bytes += length as u64;
+                    total_bytes += length as u64;
                     crc.update(&buffer[..length]);
                 }
             }
         }
-        if (bytes, crc.finalize()) != (summary.bytes, summary.crc) {
-            return Err(Damaged::Changed);
+        if (total_bytes, crc.finalize()) != (summary.bytes, summary.crc) {
+            return Err(StoredResultError::Corrupt);
         }
         match result {
             StoredResult::Small(_) => Ok(self.packs().sync(task)?),
-            StoredResult::Long(file) => Ok(titan_platform::fs::sync(&file)?),
+            StoredResult::Large(file) => Ok(titan_platform::fs::sync(&file)?),
         }
     }
 
-    /// Opens the results of all attempts that are still running or not yet recorded, according to `has_ended`. The process that
-    /// runs the batch may be adding to them: each has at least the bytes that its agent was allowed to drop.
-    pub fn each_unrecorded(
+    /// Calls `visit` with the result of each attempt whose exit has not been recorded, according to `has_ended`.
+    ///
+    /// The process that runs the batch may still be appending to these results. Each contains at least the bytes that
+    /// were acknowledged to its agent.
+    pub fn for_each_unrecorded(
         &self,
         has_ended: impl Fn(AttemptId) -> bool,
-        mut take: impl FnMut(AttemptId, StoredResult) -> io::Result<()>,
+        mut visit: impl FnMut(AttemptId, StoredResult) -> io::Result<()>,
     ) -> io::Result<()> {
-        // Files first: a small result is added to a pack before its file is removed. Later copies replace earlier ones.
-        for entry in fs::read_dir(&self.folder).into_iter().flatten().flatten() {
-            let attempt = entry.file_name().to_str().and_then(|name| AttemptId::parse(name.strip_suffix(PART)?));
+        // Read the files before the packs, so that no result is missed: a small result is added to a pack before its
+        // file is removed. If an attempt is visited twice, the later copy supersedes the earlier one.
+        for entry in fs::read_dir(&self.dir).into_iter().flatten().flatten() {
+            let attempt =
+                entry.file_name().to_str().and_then(|name| AttemptId::parse(name.strip_suffix(PARTIAL_SUFFIX)?));
             if let Some(attempt) = attempt.filter(|attempt| !has_ended(*attempt))
-                && let Some(result) = open(&entry.path())?
+                && let Some(result) = open_result_file(&entry.path())?
             {
-                take(attempt, result)?;
+                visit(attempt, result)?;
             }
         }
         let mut packs = self.packs();
         packs.load()?;
-        let small: SortedMap<AttemptId, Vec<u8>> = packs.unnoted(has_ended)?.into_iter().collect();
-        small.into_iter().try_for_each(|(attempt, result)| take(attempt, StoredResult::Small(Cursor::new(result))))
+        let packed: SortedMap<AttemptId, Vec<u8>> = packs.read_unrecorded(has_ended)?.into_iter().collect();
+        packed.into_iter().try_for_each(|(attempt, result)| visit(attempt, StoredResult::Small(Cursor::new(result))))
     }
 
-    /// Deletes what attempts of an earlier titan have sent and nobody has checked.
-    pub fn remove_parts(&self) {
-        for entry in fs::read_dir(&self.folder).into_iter().flatten().flatten() {
+    /// Deletes the files of all unassigned results, which are unverified. Their printed output is retained.
+    pub fn remove_partials(&self) {
+        for entry in fs::read_dir(&self.dir).into_iter().flatten().flatten() {
             if let Some(attempt) =
-                entry.file_name().to_str().and_then(|name| AttemptId::parse(name.strip_suffix(PART)?))
+                entry.file_name().to_str().and_then(|name| AttemptId::parse(name.strip_suffix(PARTIAL_SUFFIX)?))
             {
                 File::open(entry.path())
                     .into_iter()
-                    .for_each(|file| self.retain_discarded(attempt, StoredResult::Long(file)));
+                    .for_each(|file| self.retain_discarded(attempt, StoredResult::Large(file)));
                 let _ = fs::remove_file(entry.path());
             }
         }
     }
 
-    /// Returns the tasks whose results have files of their own here.
-    pub fn long_results(&self) -> Vec<TaskId> {
-        let entries = fs::read_dir(&self.folder).into_iter().flatten().flatten();
+    /// Returns the tasks whose results are stored in their own files.
+    pub fn tasks_with_large_results(&self) -> Vec<TaskId> {
+        let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
         entries.filter_map(|entry| TaskId::parse(entry.file_name().to_str()?)).collect()
     }
 
-    /// Returns the file that has a task's result. If the result isn't here, this is the file that it may have been in.
+    /// Returns the path of the file that holds a task's result. For a missing result, returns the file that may have
+    /// held it.
     pub fn path(&self, task: TaskId) -> PathBuf {
         let packs = self.packs();
-        let own = self.result(task);
-        packs.path_of(task).or_else(|| packs.torn().filter(|_| !own.exists())).unwrap_or(own)
+        let own_file = self.result_path(task);
+        packs.task_pack_path(task).or_else(|| packs.torn_pack_path().filter(|_| !own_file.exists())).unwrap_or(own_file)
     }
 
-    /// Deletes a task's result, which isn't needed any more.
+    /// Deletes a task's result once it is no longer needed.
     pub fn remove(&self, task: TaskId) {
         if self.packs().retire(task, false).is_none() {
-            let _ = fs::remove_file(self.result(task));
+            let _ = fs::remove_file(self.result_path(task));
         }
     }
 
-    /// Deletes all that isn't to be kept, since the batch is over for good.
-    pub(super) fn conclude(&self) {
-        self.remove_parts();
-        self.packs().conclude();
-        let _ = fs::remove_dir_all(&self.folder);
+    /// Deletes everything except retained output, once the batch has finished permanently.
+    pub(super) fn clean_up(&self) {
+        self.remove_partials();
+        self.packs().release_all();
+        let _ = fs::remove_dir_all(&self.dir);
     }
 
-    /// Deletes an attempt's result, or what is there of it.
+    /// Deletes an attempt's complete or partial result.
     pub fn discard(&self, attempt: AttemptId) {
         if self.packs().retains_output {
-            self.open_part(attempt).into_iter().flatten().for_each(|result| self.retain_discarded(attempt, result));
+            self.open_partial(attempt).into_iter().flatten().for_each(|result| self.retain_discarded(attempt, result));
         }
         if !self.packs().discard(attempt) {
-            let _ = fs::remove_file(self.part(attempt));
+            let _ = fs::remove_file(self.partial_path(attempt));
         }
     }
 
-    /// Returns how many bytes of an attempt's result are there.
-    pub fn part_bytes(&self, attempt: AttemptId) -> u64 {
-        let small = self.packs().bytes_of_attempt(attempt);
-        small.unwrap_or_else(|| fs::metadata(self.part(attempt)).map_or(0, |data| data.len()))
+    /// Returns the number of bytes of an attempt's result that are in the spool.
+    pub fn partial_bytes(&self, attempt: AttemptId) -> u64 {
+        let packed_bytes = self.packs().attempt_result_bytes(attempt);
+        packed_bytes.unwrap_or_else(|| fs::metadata(self.partial_path(attempt)).map_or(0, |metadata| metadata.len()))
     }
 
     /// Returns the length of a task's result.
     pub fn result_bytes(&self, task: TaskId) -> u64 {
-        let small = self.packs().bytes_of_task(task);
-        small.unwrap_or_else(|| fs::metadata(self.result(task)).map_or(0, |data| data.len()))
+        let packed_bytes = self.packs().task_result_bytes(task);
+        packed_bytes.unwrap_or_else(|| fs::metadata(self.result_path(task)).map_or(0, |metadata| metadata.len()))
     }
 
-    /// Returns a reader for the results of a job's tasks, for the sink.
-    pub fn reader(&self, job: JobId) -> Reader {
-        Reader { spool: self.clone(), job, open: RefCell::new(Vec::new()) }
+    /// Returns a reader through which a sink reads the results of a job's tasks.
+    pub fn reader(&self, job: JobId) -> SpoolReader {
+        SpoolReader { spool: self.clone(), job, open_files: RefCell::new(Vec::new()) }
     }
 
-    fn packs(&self) -> MutexGuard<'_, Packs> {
+    fn packs(&self) -> MutexGuard<'_, PackStore> {
         lock(&self.packs)
     }
 
-    fn part(&self, attempt: AttemptId) -> PathBuf {
-        self.folder.join(format!("{attempt}{PART}"))
+    fn partial_path(&self, attempt: AttemptId) -> PathBuf {
+        self.dir.join(format!("{attempt}{PARTIAL_SUFFIX}"))
     }
 
-    fn result(&self, task: TaskId) -> PathBuf {
-        self.folder.join(task.to_string())
+    fn result_path(&self, task: TaskId) -> PathBuf {
+        self.dir.join(task.to_string())
     }
 }
 
-/// Passes a result to `take`, record by record. It is read in pieces of `piece_bytes`, and no further after a piece for
-/// whose last record `take` has returned false.
-pub fn each_record(
+/// Calls `visit` with each capture record of a result, reading `buffer_bytes` at a time.
+///
+/// All records in a buffer are visited. Reading stops if `visit` returned `false` for the last of them.
+pub fn for_each_record(
     result: &mut impl Read,
-    piece_bytes: usize,
-    mut take: impl FnMut(Channel, &[u8]) -> io::Result<bool>,
+    buffer_bytes: usize,
+    mut visit: impl FnMut(CaptureChannel, &[u8]) -> io::Result<bool>,
 ) -> io::Result<()> {
-    let mut splitter = Splitter::default();
-    let mut piece = vec![0; piece_bytes];
+    let mut splitter = RecordSplitter::default();
+    let mut buffer = vec![0; buffer_bytes];
     let mut wants_more = true;
     while wants_more {
-        let length = result.read(&mut piece)?;
+        let length = result.read(&mut buffer)?;
         if length == 0 {
             break;
         }
-        let mut taken = Ok(());
-        let split = splitter.push(&piece[..length], |channel, bytes| {
-            if taken.is_ok() {
-                taken = take(channel, bytes).map(|more| wants_more = more);
+        let mut visit_result = Ok(());
+        let split_result = splitter.push(&buffer[..length], |channel, bytes| {
+            if visit_result.is_ok() {
+                visit_result = visit(channel, bytes).map(|should_continue| wants_more = should_continue);
             }
         });
-        taken?;
-        split.map_err(io::Error::other)?;
+        visit_result?;
+        split_result.map_err(io::Error::other)?;
     }
     Ok(())
 }
 
-fn open(path: &Path) -> io::Result<Option<StoredResult>> {
+fn open_result_file(path: &Path) -> io::Result<Option<StoredResult>> {
     match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        opened => opened.map(|file| Some(StoredResult::Long(file))).map_err(|error| named(path, &error)),
+        result => result.map(|file| Some(StoredResult::Large(file))).map_err(|error| error_with_path(path, &error)),
     }
 }
 
-/// Reason why a result can't be used again.
+/// The reason why a stored result cannot be reused.
 #[derive(Debug, thiserror::Error)]
-pub enum Damaged {
-    /// The result isn't there.
+pub enum StoredResultError {
     #[error("the stored result is missing")]
     Missing,
-    /// The result isn't what was kept.
     #[error("the stored result is corrupt or was modified")]
-    Changed,
-    /// This machine can't read it.
+    Corrupt,
     #[error("{0}")]
     Unreadable(#[from] io::Error),
 }
 
-/// Reads results, with the files used last kept open.
+/// Provides random access to a job's results, with an LRU cache of open files.
 #[derive(Debug)]
-pub struct Reader {
+pub struct SpoolReader {
     spool: Spool,
     job: JobId,
-    open: RefCell<Vec<(u32, File)>>,
+    open_files: RefCell<Vec<(u32, File)>>,
 }
 
-impl kernels::Results for Reader {
+impl kernels::ResultReader for SpoolReader {
     fn read_at(&self, task: u32, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
-        if let Some(result) = self.spool.packs().of_task(TaskId { job: self.job, index: task })? {
-            let wanted = usize::try_from(offset).ok().and_then(|offset| result.get(offset..)?.get(..buffer.len()));
-            buffer.copy_from_slice(wanted.ok_or(io::ErrorKind::UnexpectedEof)?);
+        if let Some(result) = self.spool.packs().read_task_result(TaskId { job: self.job, index: task })? {
+            let slice = usize::try_from(offset).ok().and_then(|offset| result.get(offset..)?.get(..buffer.len()));
+            buffer.copy_from_slice(slice.ok_or(io::ErrorKind::UnexpectedEof)?);
             return Ok(());
         }
-        let mut open = self.open.borrow_mut();
-        let place = match open.iter().position(|(opened, _)| *opened == task) {
-            Some(place) => {
-                let used = open.remove(place);
-                open.push(used);
-                open.len() - 1
+        let mut open_files = self.open_files.borrow_mut();
+        let index = match open_files.iter().position(|(open_task, _)| *open_task == task) {
+            Some(index) => {
+                let entry = open_files.remove(index);
+                open_files.push(entry);
+                open_files.len() - 1
             }
             None => {
-                if open.len() >= MAX_OPEN_FILES.min(titan_agent::descriptors::spare()) {
-                    open.remove(0);
+                if open_files.len() >= MAX_OPEN_FILES.min(titan_agent::fd_limit::max_cached_fds()) {
+                    open_files.remove(0);
                 }
-                let path = self.spool.result(TaskId { job: self.job, index: task });
-                open.push((task, File::open(&path).map_err(|error| named(&path, &error))?));
-                open.len() - 1
+                let path = self.spool.result_path(TaskId { job: self.job, index: task });
+                open_files.push((task, File::open(&path).map_err(|error| error_with_path(&path, &error))?));
+                open_files.len() - 1
             }
         };
-        open[place].1.read_exact_at(buffer, offset)
+        open_files[index].1.read_exact_at(buffer, offset)
     }
 }
 
-/// Passes the output in a result to `take`, piece by piece, as long as `take` returns true. Pieces that were read together with the last
-/// wanted one are passed all the same. The files that the task left come after its output, and aren't read.
-pub fn each_written(
+/// Calls `visit` with each stdout and stderr record of a result, until `visit` returns `false`. Records that are
+/// already buffered are still visited after that.
+///
+/// The task's output files follow these records and are not read.
+pub fn for_each_output_record(
     mut result: StoredResult,
-    mut take: impl FnMut(Channel, &[u8]) -> io::Result<bool>,
+    mut visit: impl FnMut(CaptureChannel, &[u8]) -> io::Result<bool>,
 ) -> io::Result<()> {
-    let piece_bytes = if let StoredResult::Small(_) = result { MAX_SMALL_BYTES } else { OUTPUT_READ_BYTES };
-    let mut is_over = false;
-    each_record(&mut result, piece_bytes, |channel, bytes| {
-        is_over |= matches!(channel, Channel::Entry | Channel::Content);
-        if is_over { Ok(false) } else { take(channel, bytes) }
+    let buffer_bytes = if let StoredResult::Small(_) = result { MAX_SMALL_RESULT_BYTES } else { OUTPUT_BUFFER_BYTES };
+    let mut reached_files = false;
+    for_each_record(&mut result, buffer_bytes, |channel, bytes| {
+        reached_files |= matches!(channel, CaptureChannel::Entry | CaptureChannel::Content);
+        if reached_files { Ok(false) } else { visit(channel, bytes) }
     })
 }

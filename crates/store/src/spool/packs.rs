@@ -1,5 +1,7 @@
-//! Pack files, which hold many small results each. Results are appended as they arrive, with their attempt, length and
-//! CRC. A pack is deleted when none of its results is needed or retained. Only the journal maps attempts to tasks.
+//! Pack files, each of which holds many small results.
+//!
+//! Results are appended as they arrive, each with its attempt ID, length and CRC. Only the journal maps attempts to
+//! tasks. A pack is deleted once none of its results is needed or retained.
 
 use std::collections::HashMap;
 use std::fs::{self, File, OpenOptions};
@@ -9,246 +11,250 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use titan_collections::SortedMap;
-use titan_config::paths::named;
+use titan_config::paths::error_with_path;
 use titan_proto::id::{AttemptId, Epoch, TaskId};
 
-use crate::make_folders;
+use crate::create_private_dir_all;
 
-/// Longest result that goes into such a file, in bytes. A longer one has a file of its own.
-pub(super) const MAX_SMALL_BYTES: usize = 16 << 10;
-/// Size in bytes from which on a file gets no more results.
-const FULL_BYTES: u64 = 4 << 20;
-/// Length of the header before each result. It has, as little-endian u32: the epoch and the number of the attempt, the
-/// result's length, and the CRC-32 of these and of the result.
+/// Maximum size of a result in a pack. A larger result gets its own file.
+pub(super) const MAX_SMALL_RESULT_BYTES: usize = 16 << 10;
+/// Once a pack reaches this size, a new one is started.
+const TARGET_PACK_BYTES: u64 = 4 << 20;
+/// Size of the header before each result. It holds four little-endian u32s: the attempt's epoch, the attempt's number,
+/// the result's length, and a CRC-32 over those three fields and the result.
 const HEADER_BYTES: usize = 16;
-/// Beginning of these files' names.
-const NAME: &str = "pack-";
+const PACK_FILE_PREFIX: &str = "pack-";
 
-/// The files of one batch.
+/// The pack files of one batch.
 #[derive(Debug)]
-pub(super) struct Packs {
-    folder: PathBuf,
-    packs: SortedMap<u32, Pack>,
-    /// The file that gets the next results.
-    open: Option<Open>,
-    /// Number of the next file.
-    next: u32,
-    /// Results of attempts that don't belong to their tasks yet.
-    attempts: HashMap<AttemptId, Location>,
-    /// Results of tasks that are needed.
-    tasks: HashMap<TaskId, Location>,
-    /// True if task output is retained after its sink has read it.
+pub(super) struct PackStore {
+    dir: PathBuf,
+    packs: SortedMap<u32, PackInfo>,
+    /// The pack that new results are appended to.
+    active: Option<ActivePack>,
+    /// The number of the next pack to create.
+    next_number: u32,
+    /// Results that have not been assigned to a task yet.
+    by_attempt: HashMap<AttemptId, PackLocation>,
+    /// Results that have been assigned to a task and are still needed.
+    by_task: HashMap<TaskId, PackLocation>,
+    /// Whether task output is retained after the sink has read it.
     pub(super) retains_output: bool,
 }
 
 #[derive(Debug, Default)]
-struct Pack {
-    /// Number of results in it that are needed.
-    needed: u32,
-    /// True if something in it is kept in case somebody asks later.
-    keeps: bool,
-    /// True if what an earlier titan has written there is on the disk.
+struct PackInfo {
+    /// Number of results in the pack that are still needed.
+    needed_count: u32,
+    /// Whether the pack holds output that is retained for `titan logs`.
+    has_retained_output: bool,
+    /// Whether this process has synced the pack. Only relevant for packs that a previous process wrote.
     is_synced: bool,
-    /// True if the file was cut off, or is damaged.
+    /// Whether the file is truncated or corrupt.
     is_torn: bool,
 }
 
 #[derive(Debug)]
-struct Open {
+struct ActivePack {
     number: u32,
     file: Arc<File>,
-    bytes: u64,
+    length: u64,
 }
 
 /// Location of a result in a pack.
 #[derive(Debug, Clone, Copy)]
-struct Location {
+struct PackLocation {
     pack: u32,
-    at: u32,
-    bytes: u32,
+    offset: u32,
+    length: u32,
 }
 
-impl Packs {
-    /// Takes the files in that folder, which needn't be there.
-    pub(super) fn new(folder: PathBuf) -> Self {
+impl PackStore {
+    /// Creates an empty store for the packs in `dir`, which does not have to exist yet.
+    pub(super) fn new(dir: PathBuf) -> Self {
         Self {
-            folder,
+            dir,
             packs: SortedMap::new(),
-            open: None,
-            next: 1,
-            attempts: HashMap::new(),
-            tasks: HashMap::new(),
+            active: None,
+            next_number: 1,
+            by_attempt: HashMap::new(),
+            by_task: HashMap::new(),
             retains_output: false,
         }
     }
 
-    /// Finds what an earlier titan has left. New results go into new files only, since the last file may have lost its end.
+    /// Indexes the existing packs. New results always go into a new pack, because the last existing one may be
+    /// truncated.
     pub(super) fn load(&mut self) -> io::Result<()> {
-        for (number, path) in files(&self.folder) {
+        for (number, path) in list_packs(&self.dir) {
             let bytes = match fs::read(&path) {
-                // The process that runs the batch has removed a file that holds nothing needed.
+                // The process that runs the batch has just deleted this pack, because it was no longer needed.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                read => read.map_err(|error| named(&path, &error))?,
+                result => result.map_err(|error| error_with_path(&path, &error))?,
             };
-            let is_torn = !each(&bytes, |attempt, at, result| {
-                let location = Location { pack: number, at: at as u32, bytes: result.len() as u32 };
-                self.attempts.insert(attempt, location);
+            let is_torn = !for_each_record(&bytes, |attempt, offset, result| {
+                let location = PackLocation { pack: number, offset: offset as u32, length: result.len() as u32 };
+                self.by_attempt.insert(attempt, location);
             });
-            self.next = number + 1;
-            // The file stays: nothing here knows which of its results are kept.
-            self.packs.insert(number, Pack { keeps: true, is_torn, ..Pack::default() });
+            self.next_number = number + 1;
+            // The pack does not record which of its results are retained, so assume that some are.
+            self.packs.insert(number, PackInfo { has_retained_output: true, is_torn, ..PackInfo::default() });
         }
         Ok(())
     }
 
     pub(super) fn add(&mut self, attempt: AttemptId, result: &[u8]) -> io::Result<()> {
         let location = self.append(attempt, result).map_err(|error| {
-            let path = self.open.as_ref().map_or_else(|| self.folder.clone(), |open| self.path(open.number));
-            named(&path, &error)
+            let path = self.active.as_ref().map_or_else(|| self.dir.clone(), |active| self.path(active.number));
+            error_with_path(&path, &error)
         })?;
-        self.packs.entry(location.pack).or_default().needed += 1;
-        let before = self.attempts.insert(attempt, location);
-        self.release(before, false);
+        self.packs.entry(location.pack).or_default().needed_count += 1;
+        let previous = self.by_attempt.insert(attempt, location);
+        self.release(previous, false);
         Ok(())
     }
 
-    /// Adds a result that nobody needs, but that is kept.
-    pub(super) fn add_kept(&mut self, attempt: AttemptId, result: &[u8]) -> io::Result<()> {
+    /// Adds a result that is only retained for `titan logs`.
+    pub(super) fn add_retained(&mut self, attempt: AttemptId, result: &[u8]) -> io::Result<()> {
         self.add(attempt, result)?;
-        let location = self.attempts.remove(&attempt);
+        let location = self.by_attempt.remove(&attempt);
         self.release(location, true);
         Ok(())
     }
 
-    fn append(&mut self, attempt: AttemptId, result: &[u8]) -> io::Result<Location> {
-        let open = self.open_for_next()?;
-        let record = [&header(attempt, result), result].concat();
-        if let Err(error) = (&*open.file).write_all(&record) {
-            // Nothing may follow a part of a result.
-            if open.file.set_len(open.bytes).is_err() {
-                self.open = None;
+    fn append(&mut self, attempt: AttemptId, result: &[u8]) -> io::Result<PackLocation> {
+        let active = self.active_pack()?;
+        let record = [&encode_header(attempt, result), result].concat();
+        if let Err(error) = (&*active.file).write_all(&record) {
+            // No record may follow a partial one. Truncate it, or stop using this pack if that fails.
+            if active.file.set_len(active.length).is_err() {
+                self.active = None;
             }
             return Err(error);
         }
-        let at = open.bytes + HEADER_BYTES as u64;
-        open.bytes += record.len() as u64;
-        Ok(Location { pack: open.number, at: at as u32, bytes: result.len() as u32 })
+        let offset = active.length + HEADER_BYTES as u64;
+        active.length += record.len() as u64;
+        Ok(PackLocation { pack: active.number, offset: offset as u32, length: result.len() as u32 })
     }
 
-    /// Returns the file that gets the next result.
-    fn open_for_next(&mut self) -> io::Result<&mut Open> {
-        if let Some(full) = self.open.take_if(|open| open.bytes >= FULL_BYTES) {
-            self.remove_unneeded(full.number);
+    /// Returns the pack to append to, starting a new one if necessary.
+    fn active_pack(&mut self) -> io::Result<&mut ActivePack> {
+        if let Some(full_pack) = self.active.take_if(|active| active.length >= TARGET_PACK_BYTES) {
+            self.remove_if_unneeded(full_pack.number);
         }
-        if self.open.is_none() {
-            make_folders(&self.folder)?;
-            let number = self.next;
+        if self.active.is_none() {
+            create_private_dir_all(&self.dir)?;
+            let number = self.next_number;
             let file =
                 OpenOptions::new().read(true).append(true).create_new(true).mode(0o600).open(self.path(number))?;
-            self.next += 1;
-            self.open = Some(Open { number, file: Arc::new(file), bytes: 0 });
+            self.next_number += 1;
+            self.active = Some(ActivePack { number, file: Arc::new(file), length: 0 });
         }
-        Ok(self.open.as_mut().expect("the lines above have opened it"))
+        Ok(self.active.as_mut().expect("a pack was opened above"))
     }
 
-    /// Gives an attempt's result to its task. Returns false if the result isn't here.
-    pub(super) fn keep(&mut self, attempt: AttemptId, task: TaskId) -> bool {
-        let Some(location) = self.attempts.remove(&attempt) else { return false };
-        let before = self.tasks.insert(task, location);
-        self.release(before, false);
+    /// Assigns an attempt's result to its task. Returns `false` if the result is not in a pack.
+    pub(super) fn assign(&mut self, attempt: AttemptId, task: TaskId) -> bool {
+        let Some(location) = self.by_attempt.remove(&attempt) else { return false };
+        let previous = self.by_task.insert(task, location);
+        self.release(previous, false);
         true
     }
 
-    /// Drops the result of an attempt, which isn't needed.
+    /// Discards an attempt's result. Returns `false` if the result is not in a pack.
     pub(super) fn discard(&mut self, attempt: AttemptId) -> bool {
-        let location = self.attempts.remove(&attempt);
+        let location = self.by_attempt.remove(&attempt);
         self.release(location, false)
     }
 
-    /// Releases the result of a task, which isn't needed any more. Returns its length, if it is here. `keeps`: somebody
-    /// may ask for it later.
-    pub(super) fn retire(&mut self, task: TaskId, keeps: bool) -> Option<u64> {
-        let location = self.tasks.remove(&task);
-        self.release(location, keeps).then(|| location.map_or(0, |location| location.bytes.into()))
+    /// Releases a task's result that is no longer needed. If `retain` is set, it stays on disk for `titan logs`.
+    /// Returns the result's length, or `None` if it is not in a pack.
+    pub(super) fn retire(&mut self, task: TaskId, retain: bool) -> Option<u64> {
+        let location = self.by_task.remove(&task);
+        self.release(location, retain).then(|| location.map_or(0, |location| location.length.into()))
     }
 
-    fn release(&mut self, location: Option<Location>, keeps: bool) -> bool {
-        let Some(Location { pack: number, .. }) = location else { return false };
+    fn release(&mut self, location: Option<PackLocation>, retain: bool) -> bool {
+        let Some(PackLocation { pack: number, .. }) = location else { return false };
         if let Some(pack) = self.packs.get_mut(&number) {
-            pack.needed = pack.needed.saturating_sub(1);
-            pack.keeps |= keeps;
+            pack.needed_count = pack.needed_count.saturating_sub(1);
+            pack.has_retained_output |= retain;
         }
-        if self.open.as_ref().is_none_or(|open| open.number != number) {
-            self.remove_unneeded(number);
+        if self.active.as_ref().is_none_or(|active| active.number != number) {
+            self.remove_if_unneeded(number);
         }
         true
     }
 
-    fn remove_unneeded(&mut self, number: u32) {
-        if self.packs.get(&number).is_some_and(|pack| pack.needed == 0 && !pack.keeps) {
+    fn remove_if_unneeded(&mut self, number: u32) {
+        if self.packs.get(&number).is_some_and(|pack| pack.needed_count == 0 && !pack.has_retained_output) {
             let _ = fs::remove_file(self.path(number));
             self.packs.remove(&number);
         }
     }
 
-    /// Releases all results, since the batch is over for good.
-    pub(super) fn conclude(&mut self) {
+    /// Releases all results once the batch has finished permanently.
+    pub(super) fn release_all(&mut self) {
         let retains_output = self.retains_output;
-        self.open = None;
-        self.attempts = HashMap::new();
-        self.tasks = HashMap::new();
+        self.active = None;
+        self.by_attempt = HashMap::new();
+        self.by_task = HashMap::new();
         for pack in self.packs.values_mut() {
-            pack.needed = 0;
-            pack.keeps = pack.keeps && retains_output;
+            pack.needed_count = 0;
+            pack.has_retained_output = pack.has_retained_output && retains_output;
         }
         for number in self.packs.keys().copied().collect::<Vec<_>>() {
-            self.remove_unneeded(number);
+            self.remove_if_unneeded(number);
         }
     }
 
-    pub(super) fn of_task(&self, task: TaskId) -> io::Result<Option<Vec<u8>>> {
-        self.tasks.get(&task).map(|location| self.read(*location)).transpose()
+    pub(super) fn read_task_result(&self, task: TaskId) -> io::Result<Option<Vec<u8>>> {
+        self.by_task.get(&task).map(|location| self.read(*location)).transpose()
     }
 
-    /// Returns the result of an attempt, if it doesn't belong to its task yet.
-    pub(super) fn of_attempt(&self, attempt: AttemptId) -> io::Result<Option<Vec<u8>>> {
-        self.attempts.get(&attempt).map(|location| self.read(*location)).transpose()
+    /// Reads an attempt's result, unless it has already been assigned to a task.
+    pub(super) fn read_attempt_result(&self, attempt: AttemptId) -> io::Result<Option<Vec<u8>>> {
+        self.by_attempt.get(&attempt).map(|location| self.read(*location)).transpose()
     }
 
-    /// Returns the results of attempts that haven't ended according to `has_ended`, and don't belong to their tasks.
-    pub(super) fn unnoted(&self, has_ended: impl Fn(AttemptId) -> bool) -> io::Result<Vec<(AttemptId, Vec<u8>)>> {
-        let unnoted = self.attempts.iter().filter(|(attempt, _)| !has_ended(**attempt));
-        unnoted.map(|(attempt, location)| Ok((*attempt, self.read(*location)?))).collect()
+    /// Reads the unassigned results of the attempts for which `has_ended` returns `false`.
+    pub(super) fn read_unrecorded(
+        &self,
+        has_ended: impl Fn(AttemptId) -> bool,
+    ) -> io::Result<Vec<(AttemptId, Vec<u8>)>> {
+        let unrecorded = self.by_attempt.iter().filter(|(attempt, _)| !has_ended(**attempt));
+        unrecorded.map(|(attempt, location)| Ok((*attempt, self.read(*location)?))).collect()
     }
 
-    /// Returns the length of such a result.
-    pub(super) fn bytes_of_attempt(&self, attempt: AttemptId) -> Option<u64> {
-        self.attempts.get(&attempt).map(|location| location.bytes.into())
+    /// Returns the length of an attempt's unassigned result.
+    pub(super) fn attempt_result_bytes(&self, attempt: AttemptId) -> Option<u64> {
+        self.by_attempt.get(&attempt).map(|location| location.length.into())
     }
 
-    pub(super) fn bytes_of_task(&self, task: TaskId) -> Option<u64> {
-        self.tasks.get(&task).map(|location| location.bytes.into())
+    pub(super) fn task_result_bytes(&self, task: TaskId) -> Option<u64> {
+        self.by_task.get(&task).map(|location| location.length.into())
     }
 
-    /// Returns the file that has a task's result.
-    pub(super) fn path_of(&self, task: TaskId) -> Option<PathBuf> {
-        self.tasks.get(&task).map(|location| self.path(location.pack))
+    /// Returns the path of the pack that holds a task's result.
+    pub(super) fn task_pack_path(&self, task: TaskId) -> Option<PathBuf> {
+        self.by_task.get(&task).map(|location| self.path(location.pack))
     }
 
-    /// Returns a file that was cut off or is damaged, if there is any. A result that isn't found may have been in it.
-    pub(super) fn torn(&self) -> Option<PathBuf> {
+    /// Returns the path of a truncated or corrupt pack, if there is one. A missing result may have been in that pack.
+    pub(super) fn torn_pack_path(&self) -> Option<PathBuf> {
         self.packs.iter().find(|(_, pack)| pack.is_torn).map(|(number, _)| self.path(*number))
     }
 
-    /// Syncs the file that has a task's result, if an earlier titan has written it.
+    /// Syncs the pack that holds a task's result, unless it is already synced. A previous process may have left it
+    /// unsynced.
     pub(super) fn sync(&mut self, task: TaskId) -> io::Result<()> {
-        let Some(location) = self.tasks.get(&task) else { return Ok(()) };
+        let Some(location) = self.by_task.get(&task) else { return Ok(()) };
         let path = self.path(location.pack);
         match self.packs.get_mut(&location.pack) {
             Some(pack) if !pack.is_synced => {
                 File::open(&path)
                     .and_then(|file| titan_platform::fs::sync(&file))
-                    .map_err(|error| named(&path, &error))?;
+                    .map_err(|error| error_with_path(&path, &error))?;
                 pack.is_synced = true;
                 Ok(())
             }
@@ -256,28 +262,28 @@ impl Packs {
         }
     }
 
-    fn read(&self, Location { pack, at, bytes }: Location) -> io::Result<Vec<u8>> {
-        let mut result = vec![0; bytes as usize];
+    fn read(&self, PackLocation { pack, offset, length }: PackLocation) -> io::Result<Vec<u8>> {
+        let mut result = vec![0; length as usize];
         let path = self.path(pack);
-        let file = match self.open.as_ref().filter(|open| open.number == pack) {
-            Some(open) => Ok(Arc::clone(&open.file)),
+        let file = match self.active.as_ref().filter(|active| active.number == pack) {
+            Some(active) => Ok(Arc::clone(&active.file)),
             None => File::open(&path).map(Arc::new),
         };
-        let read = file.and_then(|file| file.read_exact_at(&mut result, at.into()));
-        read.map(|()| result).map_err(|error| named(&path, &error))
+        let read_result = file.and_then(|file| file.read_exact_at(&mut result, offset.into()));
+        read_result.map(|()| result).map_err(|error| error_with_path(&path, &error))
     }
 
     fn path(&self, number: u32) -> PathBuf {
-        self.folder.join(format!("{NAME}{number}"))
+        self.dir.join(format!("{PACK_FILE_PREFIX}{number}"))
     }
 }
 
-/// Finds what an attempt has written, for whoever looks at a batch from outside.
-pub(super) fn find(folder: &Path, wanted: AttemptId) -> Option<Vec<u8>> {
-    files(folder).into_iter().rev().find_map(|(_, path)| {
+/// Scans the packs in `dir` for an attempt's result. For processes that do not have the batch open.
+pub(super) fn find_result(dir: &Path, target: AttemptId) -> Option<Vec<u8>> {
+    list_packs(dir).into_iter().rev().find_map(|(_, path)| {
         let mut found = None;
-        each(&fs::read(path).ok()?, |attempt, _, result| {
-            if attempt == wanted {
+        for_each_record(&fs::read(path).ok()?, |attempt, _, result| {
+            if attempt == target {
                 found = Some(result.to_vec());
             }
         });
@@ -285,45 +291,47 @@ pub(super) fn find(folder: &Path, wanted: AttemptId) -> Option<Vec<u8>> {
     })
 }
 
-/// Returns the files of a folder by their numbers.
-fn files(folder: &Path) -> SortedMap<u32, PathBuf> {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-    let number = |entry: &fs::DirEntry| entry.file_name().to_str()?.strip_prefix(NAME)?.parse().ok();
-    entries.filter_map(|entry| Some((number(&entry)?, entry.path()))).collect()
+/// Returns the paths of the packs in `dir`, keyed by pack number.
+fn list_packs(dir: &Path) -> SortedMap<u32, PathBuf> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let parse_number = |entry: &fs::DirEntry| entry.file_name().to_str()?.strip_prefix(PACK_FILE_PREFIX)?.parse().ok();
+    entries.filter_map(|entry| Some((parse_number(&entry)?, entry.path()))).collect()
 }
 
-fn header(attempt: AttemptId, result: &[u8]) -> [u8; HEADER_BYTES] {
+fn encode_header(attempt: AttemptId, result: &[u8]) -> [u8; HEADER_BYTES] {
     let mut header = [0; HEADER_BYTES];
-    let numbers = [attempt.epoch.0, attempt.number, result.len() as u32];
-    for (field, number) in header.chunks_exact_mut(4).zip(numbers) {
-        field.copy_from_slice(&number.to_le_bytes());
+    let values = [attempt.epoch.0, attempt.number, result.len() as u32];
+    for (field, value) in header.chunks_exact_mut(4).zip(values) {
+        field.copy_from_slice(&value.to_le_bytes());
     }
-    let crc = crc_of(&header, result);
+    let crc = record_crc(&header, result);
     header[12..].copy_from_slice(&crc.to_le_bytes());
     header
 }
 
-fn crc_of(header: &[u8; HEADER_BYTES], result: &[u8]) -> u32 {
+fn record_crc(header: &[u8; HEADER_BYTES], result: &[u8]) -> u32 {
     let mut crc = crc32fast::Hasher::new();
     crc.update(&header[..12]);
     crc.update(result);
     crc.finalize()
 }
 
-/// Passes each result to `take`, with its attempt and its offset. Returns false if something follows that is no result.
-fn each(bytes: &[u8], mut take: impl FnMut(AttemptId, usize, &[u8])) -> bool {
-    let mut at = 0;
-    while let Some(header) = bytes[at..].first_chunk::<HEADER_BYTES>() {
-        let number = |index: usize| u32::from_le_bytes(*header[index * 4..].first_chunk().expect("four are there"));
-        at += HEADER_BYTES;
-        let Some(result) = bytes[at..].get(..number(2) as usize) else { return false };
-        if crc_of(header, result) != number(3) {
+/// Calls `visit` with the attempt, offset and contents of each result in a pack. Returns `false` if it stops at a
+/// truncated or corrupt record.
+fn for_each_record(bytes: &[u8], mut visit: impl FnMut(AttemptId, usize, &[u8])) -> bool {
+    let mut offset = 0;
+    while let Some(header) = bytes[offset..].first_chunk::<HEADER_BYTES>() {
+        let field =
+            |index: usize| u32::from_le_bytes(*header[index * 4..].first_chunk().expect("the header has four fields"));
+        offset += HEADER_BYTES;
+        let Some(result) = bytes[offset..].get(..field(2) as usize) else { return false };
+        if record_crc(header, result) != field(3) {
             return false;
         }
-        take(AttemptId { epoch: Epoch(number(0)), number: number(1) }, at, result);
-        at += result.len();
+        visit(AttemptId { epoch: Epoch(field(0)), number: field(1) }, offset, result);
+        offset += result.len();
     }
-    at == bytes.len()
+    offset == bytes.len()
 }
 
 #[cfg(test)]
@@ -340,78 +348,88 @@ mod tests {
         TaskId { job: JobId(1), index }
     }
 
-    fn count(folder: &Path) -> usize {
-        fs::read_dir(folder).unwrap().count()
+    fn file_count(dir: &Path) -> usize {
+        fs::read_dir(dir).unwrap().count()
     }
 
     #[test]
-    fn many_results_are_in_one_file_and_each_is_found_by_its_attempt_and_its_task() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut packs = Packs::new(folder.path().join("kept"));
+    fn results_share_pack_and_are_found_by_attempt_and_task() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let mut packs = PackStore::new(temp_dir.path().join("kept"));
         for number in 0..500 {
             packs.add(attempt(number), format!("result {number}").as_bytes()).unwrap();
-            assert!(packs.keep(attempt(number), task(number)));
+            assert!(packs.assign(attempt(number), task(number)));
         }
-        assert_eq!(count(&folder.path().join("kept")), 1);
-        assert_eq!(packs.of_task(task(77)).unwrap().unwrap(), b"result 77");
-        assert_eq!(packs.of_task(task(500)).unwrap(), None);
-        assert_eq!(find(&folder.path().join("kept"), attempt(499)).unwrap(), b"result 499");
+        assert_eq!(file_count(&temp_dir.path().join("kept")), 1);
+        assert_eq!(packs.read_task_result(task(77)).unwrap().unwrap(), b"result 77");
+        assert_eq!(packs.read_task_result(task(500)).unwrap(), None);
+        assert_eq!(find_result(&temp_dir.path().join("kept"), attempt(499)).unwrap(), b"result 499");
     }
 
     #[test]
-    fn a_file_goes_when_nothing_in_it_is_needed_or_kept() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut packs = Packs::new(folder.path().to_owned());
-        let long = vec![b'x'; MAX_SMALL_BYTES];
-        let in_one = (FULL_BYTES as usize / (MAX_SMALL_BYTES + HEADER_BYTES) + 1) as u32;
-        for number in 0..3 * in_one {
-            packs.add(attempt(number), &long).unwrap();
-            packs.keep(attempt(number), task(number));
+    fn pack_is_deleted_once_no_result_is_needed_or_retained() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let mut packs = PackStore::new(temp_dir.path().to_owned());
+        let max_size_result = vec![b'x'; MAX_SMALL_RESULT_BYTES];
+        let results_per_pack = (TARGET_PACK_BYTES as usize / (MAX_SMALL_RESULT_BYTES + HEADER_BYTES) + 1) as u32;
+        for number in 0..3 * results_per_pack {
+            packs.add(attempt(number), &max_size_result).unwrap();
+            packs.assign(attempt(number), task(number));
         }
-        assert_eq!(count(folder.path()), 3);
-        // All results of the first file go, one of the second is kept, and the last file may get more.
-        for number in 0..3 * in_one {
-            assert_eq!(packs.retire(task(number), number == in_one), Some(MAX_SMALL_BYTES as u64));
+        assert_eq!(file_count(temp_dir.path()), 3);
+        // The first pack is deleted. The second has one retained result, and the third is still active.
+        for number in 0..3 * results_per_pack {
+            assert_eq!(packs.retire(task(number), number == results_per_pack), Some(MAX_SMALL_RESULT_BYTES as u64));
         }
-        assert_eq!(count(folder.path()), 2);
-        assert!(find(folder.path(), attempt(in_one)).is_some() && find(folder.path(), attempt(0)).is_none());
+        assert_eq!(file_count(temp_dir.path()), 2);
+        assert!(
+            find_result(temp_dir.path(), attempt(results_per_pack)).is_some()
+                && find_result(temp_dir.path(), attempt(0)).is_none()
+        );
         packs.retains_output = true;
-        packs.conclude();
-        assert_eq!(count(folder.path()), 1);
+        packs.release_all();
+        assert_eq!(file_count(temp_dir.path()), 1);
         packs.retains_output = false;
-        packs.conclude();
-        assert_eq!(count(folder.path()), 0, "nobody keeps anything");
+        packs.release_all();
+        assert_eq!(file_count(temp_dir.path()), 0, "no output is retained");
     }
 
     #[test]
-    fn wherever_a_file_is_cut_or_damaged_what_is_before_is_found_and_nothing_is_misread() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut packs = Packs::new(folder.path().to_owned());
+    fn torn_pack_yields_exactly_its_intact_records() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let mut packs = PackStore::new(temp_dir.path().to_owned());
         let results = [&b"one"[..], b"", b"three"];
-        let mut ends = vec![0];
+        let mut record_ends = vec![0];
         for (number, result) in (0..).zip(results) {
             packs.add(attempt(number), result).unwrap();
-            ends.push(ends.last().unwrap() + HEADER_BYTES + result.len());
+            record_ends.push(record_ends.last().unwrap() + HEADER_BYTES + result.len());
         }
         let path = packs.path(1);
-        let whole = fs::read(&path).unwrap();
-        for cut in 0..=whole.len() {
-            for damage in [false, true] {
-                let mut bytes = whole[..cut].to_vec();
-                // A power cut leaves what was never written as zeros.
-                bytes.resize(if damage { whole.len() } else { cut }, 0);
+        let original = fs::read(&path).unwrap();
+        for valid_bytes in 0..=original.len() {
+            for zero_fill in [false, true] {
+                let mut bytes = original[..valid_bytes].to_vec();
+                // After a power failure, data that never reached the disk may read as zeros.
+                bytes.resize(if zero_fill { original.len() } else { valid_bytes }, 0);
                 fs::write(&path, &bytes).unwrap();
-                let mut again = Packs::new(folder.path().to_owned());
-                again.load().unwrap();
-                let whole_ones = ends.iter().filter(|end| **end > 0 && **end <= cut).count();
+                let mut reloaded = PackStore::new(temp_dir.path().to_owned());
+                reloaded.load().unwrap();
+                let intact_count = record_ends.iter().filter(|end| **end > 0 && **end <= valid_bytes).count();
                 for (number, result) in (0..).zip(results) {
-                    let found = again.of_attempt(attempt(number)).unwrap();
-                    assert_eq!(found.as_deref(), (number < whole_ones as u32).then_some(result), "cut at {cut}");
+                    let found = reloaded.read_attempt_result(attempt(number)).unwrap();
+                    assert_eq!(
+                        found.as_deref(),
+                        (number < intact_count as u32).then_some(result),
+                        "torn at {valid_bytes}"
+                    );
                 }
-                assert_eq!(again.torn().is_some(), !ends.contains(&bytes.len()) || bytes != whole[..bytes.len()]);
-                again.add(attempt(9), b"new").unwrap();
-                assert_eq!(again.of_attempt(attempt(9)).unwrap().unwrap(), b"new");
-                fs::remove_file(again.path(2)).unwrap();
+                assert_eq!(
+                    reloaded.torn_pack_path().is_some(),
+                    !record_ends.contains(&bytes.len()) || bytes != original[..bytes.len()]
+                );
+                reloaded.add(attempt(9), b"new").unwrap();
+                assert_eq!(reloaded.read_attempt_result(attempt(9)).unwrap().unwrap(), b"new");
+                fs::remove_file(reloaded.path(2)).unwrap();
             }
         }
     }

@@ -1,7 +1,8 @@
-//! The operating system as a batch uses it: threads, log files, the boot clock and [`network`] changes.
+//! An abstraction over the operating system services that a batch uses: threads, log files, the boot clock and
+//! [`network`] changes.
 //!
-//! Everything else that is not deterministic comes from tokio (timers) or from a launch `Transport`.
-//! The simulation replaces all three, and so runs the production code on one thread in virtual time.
+//! The only other sources of nondeterminism are tokio's timers and the launch transport. The simulation replaces all
+//! three, which lets it run the production code on one thread in virtual time.
 
 mod network;
 
@@ -14,34 +15,35 @@ use std::task::{Context, Wake, Waker};
 use std::thread::{self, Thread};
 use std::time::Duration;
 
-use titan_wal::Storage;
+use titan_wal::WalStorage;
 use tokio::sync::oneshot;
 
-pub use network::Network;
+pub use network::NetworkWatcher;
 
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// Erases the type of a future that is to be spawned. Tokio compiles a task's code four times for each type of future.
+/// Erases the type of a future before it is spawned. This reduces code size, because tokio instantiates its task code
+/// four times per future type.
 pub fn boxed<T>(future: impl Future<Output = T> + Send + 'static) -> BoxFuture<'static, T> {
     Box::pin(future)
 }
 
-/// Runs `work` with [`System::spawn_blocking`]. Receiving its result fails if it has panicked.
-pub fn blocking<T: Send + 'static>(
+/// Runs `work` with [`System::spawn_blocking`]. The returned receiver yields an error if `work` panics.
+pub fn run_blocking<T: Send + 'static>(
     system: &dyn System,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> oneshot::Receiver<T> {
-    let (sender, result) = oneshot::channel();
+    let (sender, receiver) = oneshot::channel();
     system.spawn_blocking(Box::new(move || drop(sender.send(work()))));
-    result
+    receiver
 }
 
-/// The services that one process gets from its machine.
+/// The operating system services that a batch depends on.
 pub trait System: Send + Sync + Debug {
     /// Returns an ID that changes when the machine reboots, or an empty string if there is none.
     fn boot_id(&self) -> String;
 
-    /// Returns the time since the boot, including time spent suspended.
+    /// Returns the time since boot, including time spent suspended.
     fn uptime(&self) -> Duration;
 
     /// Runs `work` on its own thread, where it may block. That thread has no tokio runtime: it can use channels, but
@@ -55,29 +57,30 @@ pub trait System: Send + Sync + Debug {
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()>;
 
     /// Opens or creates an append-only file.
-    fn open_log(&self, path: &Path) -> io::Result<Arc<dyn Storage>>;
+    fn open_log(&self, path: &Path) -> io::Result<Arc<dyn WalStorage>>;
 
     /// Subscribes to changes of network interfaces, addresses and routes.
-    fn network_changes(&self) -> Network;
+    fn network_changes(&self) -> NetworkWatcher;
 }
 
 /// The real operating system.
 #[derive(Debug, Clone, Copy)]
-pub struct Os;
+pub struct RealSystem;
 
-impl System for Os {
+impl System for RealSystem {
     fn boot_id(&self) -> String {
         titan_platform::machine::boot_id().unwrap_or_default()
     }
 
     fn uptime(&self) -> Duration {
-        titan_platform::machine::since_boot()
+        titan_platform::machine::uptime()
     }
 
     fn spawn_thread(&self, name: &str, mut work: BoxFuture<'static, ()>) -> io::Result<()> {
-        // Not a tokio runtime: these threads call into users' iterators, which may start a runtime themselves.
+        // Use a minimal executor instead of a tokio runtime. These threads call user-provided iterators, which may
+        // start their own runtime.
         let run = move || {
-            let waker = Waker::from(Arc::new(Unpark(thread::current())));
+            let waker = Waker::from(Arc::new(UnparkWaker(thread::current())));
             while work.as_mut().poll(&mut Context::from_waker(&waker)).is_pending() {
                 thread::park();
             }
@@ -93,18 +96,18 @@ impl System for Os {
         Box::pin(async move { thread::sleep(duration) })
     }
 
-    fn open_log(&self, path: &Path) -> io::Result<Arc<dyn Storage>> {
+    fn open_log(&self, path: &Path) -> io::Result<Arc<dyn WalStorage>> {
         titan_wal::open_file(path)
     }
 
-    fn network_changes(&self) -> Network {
-        Network::listen()
+    fn network_changes(&self) -> NetworkWatcher {
+        NetworkWatcher::spawn()
     }
 }
 
-struct Unpark(Thread);
+struct UnparkWaker(Thread);
 
-impl Wake for Unpark {
+impl Wake for UnparkWaker {
     fn wake(self: Arc<Self>) {
         self.0.unpark();
     }

@@ -1,38 +1,37 @@
-//! Detects changes of network interfaces, addresses and routes. A host task that is waiting to reconnect then retries
-//! immediately, so a laptop that wakes up gets its hosts back quickly.
+//! Detects changes to network interfaces, addresses and routes. A change triggers an immediate reconnection attempt, so
+//! that a laptop that wakes from sleep reconnects to its hosts quickly.
 
 use std::time::Duration;
 use std::{future, thread};
 
-use titan_platform::network::Monitor;
+use titan_platform::network::NetworkMonitor;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-/// Minimum interval between two reported changes. On machines with containers, interfaces change constantly, which must
-/// not cause more frequent retries.
+/// Minimum interval between reported changes. On machines that run containers, interfaces change constantly, which
+/// would otherwise cause a flood of retries.
 const MIN_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Reports changes of the network.
+/// Reports network changes, at most once per [`MIN_INTERVAL`].
 #[derive(Debug, Clone)]
-pub struct Network {
+pub struct NetworkWatcher {
     changes: watch::Receiver<()>,
-    /// Time of the last reported change.
-    told: Option<Instant>,
+    last_reported_at: Option<Instant>,
 }
 
-impl Network {
-    /// Returns a network that never changes.
-    pub fn constant() -> Self {
-        Self { changes: watch::Sender::new(()).subscribe(), told: None }
+impl NetworkWatcher {
+    /// Returns a watcher that never reports a change.
+    pub fn disabled() -> Self {
+        Self { changes: watch::Sender::new(()).subscribe(), last_reported_at: None }
     }
 
-    /// Starts listening on a thread that lives as long as the process. If the system cannot be monitored, no change is ever
-    /// reported.
-    pub(super) fn listen() -> Self {
+    /// Starts monitoring on a background thread that lives as long as the process. If monitoring is unavailable, the
+    /// watcher never reports a change.
+    pub(super) fn spawn() -> Self {
         let (sender, changes) = watch::channel(());
-        if let Ok(mut monitor) = Monitor::open() {
+        if let Ok(mut monitor) = NetworkMonitor::open() {
             let listen = move || {
-                while let Ok(has_changed) = monitor.wait()
+                while let Ok(has_changed) = monitor.wait_for_change()
                     && !sender.is_closed()
                 {
                     sender.send_if_modified(|()| has_changed);
@@ -40,22 +39,22 @@ impl Network {
             };
             let _ = thread::Builder::new().name("network".to_owned()).spawn(listen);
         }
-        Self { changes, told: None }
+        Self { changes, last_reported_at: None }
     }
 
     /// Waits for the next change.
     pub async fn changed(&mut self) {
-        if let Some(told) = self.told {
-            sleep_until(told + MIN_INTERVAL).await;
+        if let Some(last_reported_at) = self.last_reported_at {
+            sleep_until(last_reported_at + MIN_INTERVAL).await;
         }
         if self.changes.changed().await.is_err() {
             future::pending::<()>().await;
         }
-        self.told = Some(Instant::now());
+        self.last_reported_at = Some(Instant::now());
     }
 
-    /// Ignores the changes so far.
-    pub fn forget(&mut self) {
+    /// Marks all changes so far as seen.
+    pub fn ignore_pending_changes(&mut self) {
         self.changes.mark_unchanged();
     }
 }
@@ -65,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernel_can_be_asked() {
-        assert!(Monitor::open().is_ok());
+    fn network_monitor_opens() {
+        assert!(NetworkMonitor::open().is_ok());
     }
 }

@@ -1,181 +1,213 @@
-//! Perturbation, for images whose pixels are too close together for f64.
+//! Perturbation rendering, for deep zooms whose pixel spacing is too small for `f64`.
 //!
-//! The center's orbit is computed once in full precision ([`orbit`], with the numbers of [`fixed`]). Each pixel is iterated as an f64
-//! delta from that reference orbit ([`pixel`], `lanes`), and skips iterations while the delta is small ([`bla`]). A pixel that comes
-//! closer to 0 than to the reference orbit is rebased to the orbit's start, so one reference is enough. A pixel whose state repeats is
-//! inside the set. [`wide`] extends the exponent range, [`decimal`] parses coordinates, and [`minibrot`] locates minibrots.
+//! The orbit of the image's center is computed once in full precision and serves as the reference orbit. Each pixel is
+//! then iterated as an `f64` delta from that orbit. A pixel that gets closer to 0 than to the reference orbit is
+//! rebased to the start of the orbit, so a single reference is enough. Periodicity checking detects interior pixels.
+//!
+//! # Modules
+//!
+//! - [`orbit`] computes the reference orbit.
+//! - [`bla`] builds the approximation steps that skip iterations while a delta is small.
+//! - [`pixel`] iterates pixels, using the vectorized loop in `simd_loop`.
+//! - [`minibrot`] locates minibrots.
+//! - [`decimal`], [`fixed_point`] and [`scaled_complex`] provide the number types.
 
 mod bla;
 mod decimal;
-mod fixed;
+mod fixed_point;
 #[macro_use]
-mod lanes;
+mod simd_loop;
 mod minibrot;
 mod orbit;
 mod pixel;
+mod scaled_complex;
 #[cfg(test)]
 mod tests;
-mod wide;
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use super::escape::{Batch, Cancelled, Paint};
+use super::escape::{Cancelled, Painter, PixelBatch};
 use super::grid::{Rect, Rotation};
-use crate::Cancel;
-use crate::picture::Size;
+use crate::CancelFlag;
+use crate::raster::Size;
 use crate::simd::Simd;
-pub(super) use bla::Bla;
+pub(super) use bla::BlaStep;
 use bla::BlaTable;
 pub(super) use decimal::Decimal;
-use fixed::Fixed;
+use fixed_point::FixedPoint;
 pub use minibrot::Minibrot;
-pub(super) use orbit::{Orbit, Preloaded};
-pub(super) use pixel::{Group, ITERATIONS_PER_CHECK, TINY_SQUARED};
-pub(super) use wide::Wide;
+pub(super) use orbit::{PreloadedOrbit, ReferenceOrbit};
+pub(super) use pixel::{CANCEL_CHECK_ITERATIONS, DeepPixelGroup, TINY_THRESHOLD_SQUARED};
+pub(super) use scaled_complex::ScaledComplex;
 
-/// Width and height of the blocks of pixels that are computed together. They are listed column by column, so that the pixels of a
-/// vector group are close to each other.
-const BLOCK: (u32, u32) = (512, 4);
-/// Bits beyond those that tell pixels apart.
-const SPARE_BITS: i32 = 64;
-/// Bytes that a step of the centre's orbit takes.
-pub(super) const BYTES_PER_STEP: u64 = 16 + bla::BYTES_PER_STEP;
-/// Exponents of 2 that the distance between pixels may have.
-const EXPONENTS: RangeInclusive<i32> = -17_000..=20;
+/// Width and height of a block of pixels that are computed together. A block is traversed column by column, so that the
+/// pixels of a SIMD group are close together.
+const BLOCK_SIZE: (u32, u32) = (512, 4);
+/// Extra bits of precision beyond those needed to distinguish adjacent pixels.
+const GUARD_BITS: i32 = 64;
+/// Memory per iteration of the reference orbit: one point (two `f64`s) plus its share of the BLA table.
+pub(super) const BYTES_PER_ORBIT_ITERATION: u64 = 16 + bla::TABLE_BYTES_PER_ITERATION;
+/// Supported binary exponents of the pixel spacing.
+const SPACING_EXPONENT_RANGE: RangeInclusive<i32> = -17_000..=20;
 
-/// A place in the plane, as exactly as it was typed.
+/// The center and scale of a deep zoom, in arbitrary precision.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Place {
-    center: [Fixed; 2],
-    /// Distance between neighbouring pixels.
-    step: Wide,
+pub(super) struct DeepLocation {
+    center: [FixedPoint; 2],
+    /// Distance between adjacent pixels in the complex plane.
+    pixel_spacing: ScaledComplex,
 }
 
-impl Place {
-    /// Returns the place of a picture with this many columns, if it is within bounds.
-    pub(super) fn of(center: [&Decimal; 2], width: &Decimal, columns: u32) -> Option<Self> {
-        Self::at(center, width.to_fixed(limbs_of_widths())?.to_wide().times(1.0 / f64::from(columns), 0.0))
+impl DeepLocation {
+    /// Creates the location of an image that is `columns` pixels wide. Returns `None` if the center or width is out of
+    /// range.
+    pub(super) fn new(center: [&Decimal; 2], width: &Decimal, columns: u32) -> Option<Self> {
+        Self::from_spacing(
+            center,
+            width.to_fixed_point(max_width_limbs())?.to_scaled().mul_parts(1.0 / f64::from(columns), 0.0),
+        )
     }
 
-    /// Like [`Place::of`], with the width multiplied by `scale`.
-    pub(super) fn nearer(center: [&Decimal; 2], width: &Decimal, columns: u32, scale: Wide) -> Option<Self> {
-        let step = width.to_fixed(limbs_of_widths())?.to_wide().times(1.0 / f64::from(columns), 0.0);
-        Self::at(center, step.product(scale))
+    /// Like [`DeepLocation::new`], but multiplies the width by `scale`.
+    pub(super) fn with_scaled_width(
+        center: [&Decimal; 2],
+        width: &Decimal,
+        columns: u32,
+        scale: ScaledComplex,
+    ) -> Option<Self> {
+        let pixel_spacing =
+            width.to_fixed_point(max_width_limbs())?.to_scaled().mul_parts(1.0 / f64::from(columns), 0.0);
+        Self::from_spacing(center, pixel_spacing.mul(scale))
     }
 
-    fn at(center: [&Decimal; 2], step: Wide) -> Option<Self> {
-        if !EXPONENTS.contains(&step.exponent()) || !step.is_positive() {
+    fn from_spacing(center: [&Decimal; 2], pixel_spacing: ScaledComplex) -> Option<Self> {
+        if !SPACING_EXPONENT_RANGE.contains(&pixel_spacing.exponent()) || !pixel_spacing.is_positive() {
             return None;
         }
-        let [re, im] = center.map(|part| part.to_fixed(limbs(&step)));
-        Some(Self { center: [re?, im?], step })
+        let [re, im] = center.map(|component| component.to_fixed_point(limbs_for_spacing(&pixel_spacing)));
+        Some(Self { center: [re?, im?], pixel_spacing })
     }
 
-    /// Returns the place with neighbours that are so many times as far apart.
-    pub(super) fn coarser(&self, times: f64) -> Self {
-        Self { center: self.center.clone(), step: self.step.times(times, 0.0) }
+    /// Returns a copy whose pixel spacing is multiplied by `factor`.
+    pub(super) fn with_scaled_spacing(&self, factor: f64) -> Self {
+        Self { center: self.center.clone(), pixel_spacing: self.pixel_spacing.mul_parts(factor, 0.0) }
     }
 
-    /// Returns the distance of the corners from the centre, in a picture with this many points across and down.
-    pub(super) fn reach(&self, size: Size) -> Wide {
-        self.step.times((f64::from(size.width) + f64::from(size.height)) / 2.0, 0.0)
+    /// Returns an upper bound on the distance from the center to any pixel of an image of the given size.
+    pub(super) fn max_offset(&self, size: Size) -> ScaledComplex {
+        self.pixel_spacing.mul_parts((f64::from(size.width) + f64::from(size.height)) / 2.0, 0.0)
     }
 
-    /// Computes at most `limit` iterations of the reference orbit. If `known` is the start of that orbit, it is continued.
-    pub(super) fn orbit(
+    /// Computes the reference orbit up to `max_iterations`. Extends `cached_orbit` if it belongs to this location.
+    pub(super) fn compute_orbit(
         &self,
-        known: Option<Arc<Orbit>>,
-        limit: u32,
-        cancel: &Cancel,
-    ) -> Result<Arc<Orbit>, Cancelled> {
-        let known = known.filter(|orbit| orbit.is_for(&self.center, self.step.exponent()));
-        let mut orbit = known.unwrap_or_else(|| Arc::new(Orbit::new(&self.center, self.step.exponent())));
-        Arc::make_mut(&mut orbit).extend(limit, cancel)?;
+        cached_orbit: Option<Arc<ReferenceOrbit>>,
+        max_iterations: u32,
+        cancel: &CancelFlag,
+    ) -> Result<Arc<ReferenceOrbit>, Cancelled> {
+        let cached_orbit = cached_orbit.filter(|orbit| orbit.matches(&self.center, self.pixel_spacing.exponent()));
+        let mut orbit =
+            cached_orbit.unwrap_or_else(|| Arc::new(ReferenceOrbit::new(&self.center, self.pixel_spacing.exponent())));
+        Arc::make_mut(&mut orbit).extend(max_iterations, cancel)?;
         Ok(orbit)
     }
 
-    /// Returns the distance of a pixel from the centre.
-    pub(super) fn distance(&self, column: u32, row: u32, size: Size, rotation: Rotation) -> Wide {
-        let offset = |pixel: u32, pixels: u32| f64::from(pixel) + 0.5 - f64::from(pixels) / 2.0;
-        let (re, im) = rotation.to_plane(offset(column, size.width), -offset(row, size.height));
-        self.step.times(re, im)
+    /// Returns the offset of a pixel from the center, in the complex plane.
+    pub(super) fn pixel_offset(&self, column: u32, row: u32, size: Size, rotation: Rotation) -> ScaledComplex {
+        let from_center = |pixel: u32, extent: u32| f64::from(pixel) + 0.5 - f64::from(extent) / 2.0;
+        let (re, im) = rotation.to_plane(from_center(column, size.width), -from_center(row, size.height));
+        self.pixel_spacing.mul_parts(re, im)
     }
 
-    /// Writes the place, as [`Place::decode`] reads it.
+    /// Serializes the location for [`DeepLocation::decode`].
     pub(super) fn encode(&self) -> Vec<u8> {
-        let parts = self.center.iter().flat_map(Fixed::encode);
-        self.step.encode().into_iter().chain(parts).collect()
+        let center_bytes = self.center.iter().flat_map(FixedPoint::encode);
+        self.pixel_spacing.encode().into_iter().chain(center_bytes).collect()
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
-        let (step, parts) = bytes.split_first_chunk()?;
-        let step = Wide::decode(*step).filter(|step| EXPONENTS.contains(&step.exponent()))?;
-        let (re, im) = parts.split_at_checked(Fixed::encoded_bytes(limbs(&step)))?;
-        (re.len() == im.len()).then_some(Self { center: [Fixed::decode(re)?, Fixed::decode(im)?], step })
+        let (pixel_spacing, center_bytes) = bytes.split_first_chunk()?;
+        let pixel_spacing = ScaledComplex::decode(*pixel_spacing)
+            .filter(|pixel_spacing| SPACING_EXPONENT_RANGE.contains(&pixel_spacing.exponent()))?;
+        let (re, im) = center_bytes.split_at_checked(FixedPoint::encoded_len(limbs_for_spacing(&pixel_spacing)))?;
+        (re.len() == im.len())
+            .then_some(Self { center: [FixedPoint::decode(re)?, FixedPoint::decode(im)?], pixel_spacing })
     }
 }
 
-/// Limbs of the narrowest width.
-fn limbs_of_widths() -> usize {
-    (SPARE_BITS - EXPONENTS.start()) as usize / 64 + 1
+/// Returns the number of limbs needed to represent the smallest supported width.
+fn max_width_limbs() -> usize {
+    (GUARD_BITS - SPACING_EXPONENT_RANGE.start()) as usize / 64 + 1
 }
 
-/// Limbs of numbers that tell pixels at this distance apart.
-fn limbs(step: &Wide) -> usize {
-    ((SPARE_BITS - step.exponent()) as usize).div_ceil(64) + 1
+/// Returns the number of limbs needed to distinguish pixels that are `pixel_spacing` apart.
+fn limbs_for_spacing(pixel_spacing: &ScaledComplex) -> usize {
+    ((GUARD_BITS - pixel_spacing.exponent()) as usize).div_ceil(64) + 1
 }
 
-/// A reference orbit and its approximation steps.
+/// A reference orbit and its BLA table.
 #[derive(Debug)]
-pub(super) struct Deep {
-    orbit: Arc<Orbit>,
-    blas: BlaTable,
+pub(super) struct PerturbationReference {
+    orbit: Arc<ReferenceOrbit>,
+    bla_table: BlaTable,
 }
 
-impl Deep {
-    /// Computes at most `limit` iterations of the reference orbit of an image with this many points across and down.
-    pub(super) fn of(place: &Place, size: Size, limit: u32, cancel: &Cancel) -> Result<Self, Cancelled> {
-        Ok(Self::along(place.orbit(None, limit, cancel)?, place.reach(size), limit))
+impl PerturbationReference {
+    /// Computes the reference orbit and BLA table for an image of the given size.
+    pub(super) fn compute(
+        location: &DeepLocation,
+        size: Size,
+        max_iterations: u32,
+        cancel: &CancelFlag,
+    ) -> Result<Self, Cancelled> {
+        Ok(Self::from_orbit(
+            location.compute_orbit(None, max_iterations, cancel)?,
+            location.max_offset(size),
+            max_iterations,
+        ))
     }
 
-    /// Prepares an orbit for points that are at most `reach` from the center and make at most `limit` iterations.
-    pub(super) fn along(orbit: Arc<Orbit>, reach: Wide, limit: u32) -> Self {
-        Self { blas: BlaTable::of(&orbit, limit as usize, reach), orbit }
+    /// Builds the BLA table for pixels that are within `max_offset` of the center and run for at most `max_iterations`.
+    pub(super) fn from_orbit(orbit: Arc<ReferenceOrbit>, max_offset: ScaledComplex, max_iterations: u32) -> Self {
+        Self { bla_table: BlaTable::new(&orbit, max_iterations as usize, max_offset), orbit }
     }
 }
 
-/// A rectangle within an image of this size and rotation, and the iteration limit.
+/// The part of an image to render, and the iteration limit.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Part {
+pub(super) struct RenderRegion {
+    /// Size of the full image.
     pub(super) size: Size,
     pub(super) rotation: Rotation,
     pub(super) rect: Rect,
-    pub(super) limit: u32,
+    pub(super) max_iterations: u32,
 }
 
-/// Computes every pixel of the part. All instruction sets give the same bits.
-pub(super) fn compute<P: Paint>(
+/// Computes every pixel of a region and passes the results to `painter`. All instruction sets give bit-identical
+/// results.
+pub(super) fn compute<P: Painter>(
     simd: Simd,
-    deep: &Deep,
-    place: &Place,
-    Part { size, rotation, rect, limit }: Part,
-    paint: &mut P,
-    cancel: &Cancel,
+    reference: &PerturbationReference,
+    location: &DeepLocation,
+    RenderRegion { size, rotation, rect, max_iterations }: RenderRegion,
+    painter: &mut P,
+    cancel: &CancelFlag,
 ) -> Result<(), Cancelled> {
-    let blocks =
-        |length: u32, block: u32| (0..length).step_by(block as usize).map(move |at| at..length.min(at + block));
-    for rows in blocks(rect.height, BLOCK.1) {
-        for columns in blocks(rect.width, BLOCK.0) {
+    let split_into_blocks = |len: u32, block_len: u32| {
+        (0..len).step_by(block_len as usize).map(move |start| start..len.min(start + block_len))
+    };
+    for rows in split_into_blocks(rect.height, BLOCK_SIZE.1) {
+        for columns in split_into_blocks(rect.width, BLOCK_SIZE.0) {
             let pixels = columns.flat_map(|column| rows.clone().map(move |row| (column, row)));
-            let offset = |(column, row)| place.distance(rect.left + column, rect.top + row, size, rotation);
-            let escapes = deep.escapes(simd, pixels.clone().map(offset), limit, cancel)?;
-            let index = |(column, row)| u64::from(row) * u64::from(rect.width) + u64::from(column);
-            paint.batch(Batch {
-                index: &pixels.map(index).collect::<Vec<_>>(),
-                count: &escapes.iter().map(|escape| escape.count).collect::<Vec<_>>(),
-                steps: &escapes.iter().map(|escape| f64::from(escape.steps)).collect::<Vec<_>>(),
-                magnitude: &escapes.iter().map(|escape| escape.magnitude).collect::<Vec<_>>(),
+            let offset = |(column, row)| location.pixel_offset(rect.left + column, rect.top + row, size, rotation);
+            let results = reference.iterate_pixels(simd, pixels.clone().map(offset), max_iterations, cancel)?;
+            let pixel_index = |(column, row)| u64::from(row) * u64::from(rect.width) + u64::from(column);
+            painter.paint_batch(PixelBatch {
+                indices: &pixels.map(pixel_index).collect::<Vec<_>>(),
+                counts: &results.iter().map(|result| result.count).collect::<Vec<_>>(),
+                total_iterations: &results.iter().map(|result| f64::from(result.total_iterations)).collect::<Vec<_>>(),
+                magnitudes_squared: &results.iter().map(|result| result.magnitude_squared).collect::<Vec<_>>(),
             });
         }
     }

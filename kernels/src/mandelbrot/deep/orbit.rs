@@ -1,40 +1,46 @@
-//! The reference orbit: the orbit of the image's center in full precision, stored as f64.
+//! The reference orbit: the orbit of the image's center, computed in full precision and stored as `f64`.
 //!
-//! Each agent computes it once, because sending it would often take longer. Only local agents get the one from planning.
+//! Each agent computes the orbit once, because transferring it would often take longer. Only local agents reuse the
+//! orbit that was computed during planning.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
 use serde::{Deserialize, Serialize};
 
-use super::fixed::Fixed;
-use super::wide::Wide;
-use crate::kernel::{Cancel, Cancelled};
+use super::fixed_point::FixedPoint;
+use super::scaled_complex::ScaledComplex;
+use crate::kernel::{CancelFlag, Cancelled};
 
-/// Iterations between two checks of `cancel`.
-pub(super) const ITERATIONS_PER_CHECK: usize = 1 << 10;
+/// Number of iterations between cancellation checks.
+pub(super) const CANCEL_CHECK_ITERATIONS: usize = 1 << 10;
 
-/// Numbers below this need an extended exponent, because their squares underflow.
-pub(super) const TINY: f64 = f64::from_bits((1023 - 450) << 52);
+/// 2^-450. Smaller numbers need an extended exponent, because their squares come close to underflowing `f64`.
+pub(super) const TINY_THRESHOLD: f64 = f64::from_bits((1023 - 450) << 52);
 
-/// The orbit ends when it is closer to 0 than to the orbit of a point 2^this pixels from the center.
+/// The orbit ends at the first period for which a nucleus lies within `2^PERIOD_RADIUS_LOG2` pixels of the center.
 const PERIOD_RADIUS_LOG2: i32 = 8;
 
-/// Iterates z <- z² + c in full precision, and its derivative by c in 53 bits.
+/// The state of the iteration z <- z² + c in full precision, with the derivative dz/dc in 53-bit precision.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Iteration {
-    c: [Fixed; 2],
-    z: [Fixed; 2],
-    scratch: [Fixed; 2],
-    /// The current z, rounded.
-    pub(super) point: Wide,
-    pub(super) derivative: Wide,
+pub(super) struct PreciseOrbit {
+    c: [FixedPoint; 2],
+    z: [FixedPoint; 2],
+    scratch: [FixedPoint; 2],
+    pub(super) rounded_z: ScaledComplex,
+    pub(super) derivative: ScaledComplex,
 }
 
-impl Iteration {
+impl PreciseOrbit {
     /// Starts at z = 0.
-    pub(super) fn new(c: &[Fixed; 2]) -> Self {
-        let zero = c.each_ref().map(Fixed::cleared);
-        Self { c: c.clone(), z: zero.clone(), scratch: zero, point: Wide::ZERO, derivative: Wide::ZERO }
+    pub(super) fn new(c: &[FixedPoint; 2]) -> Self {
+        let zero = c.each_ref().map(FixedPoint::zero_like);
+        Self {
+            c: c.clone(),
+            z: zero.clone(),
+            scratch: zero,
+            rounded_z: ScaledComplex::ZERO,
+            derivative: ScaledComplex::ZERO,
+        }
     }
 
     pub(super) fn advance(&mut self) {
@@ -42,121 +48,128 @@ impl Iteration {
         // 2xy = (x + y)² - x² - y², and a square costs half as much as a product.
         xx.set_square(x);
         yy.set_square(y);
-        x.add(y, false);
-        y.set_square(x);
-        x.set(xx);
-        x.add(yy, true);
-        x.add(re, false);
-        xx.add(yy, false);
-        y.add(xx, true);
-        y.add(im, false);
-        self.derivative = self.derivative.product(self.point).scaled(1).plus(Wide::ONE);
-        self.point = x.to_wide().plus(y.to_wide().times(0.0, 1.0));
+        x.add_or_subtract(y, false); // x + y
+        y.set_square(x); // (x + y)²
+        x.copy_from(xx);
+        x.add_or_subtract(yy, true); // x² - y²
+        x.add_or_subtract(re, false); // x² - y² + re
+        xx.add_or_subtract(yy, false); // x² + y²
+        y.add_or_subtract(xx, true); // 2xy
+        y.add_or_subtract(im, false); // 2xy + im
+        self.derivative = self.derivative.mul(self.rounded_z).mul_pow2(1).add(ScaledComplex::ONE);
+        self.rounded_z = x.to_scaled().add(y.to_scaled().mul_parts(0.0, 1.0));
     }
 
     pub(super) fn has_escaped(&self) -> bool {
-        let (re, im) = self.point.parts();
+        let (re, im) = self.rounded_z.to_f64_parts();
         re * re + im * im > 4.0
     }
 
-    /// True if, to first order, z would be 0 for some c within this distance.
-    pub(super) fn has_root_within(&self, distance: Wide) -> bool {
-        self.point.is_nearer(self.derivative.product(distance))
+    /// Returns true if, to first order, z would be 0 for some c within `distance` of the current c.
+    pub(super) fn has_root_within(&self, distance: ScaledComplex) -> bool {
+        self.rounded_z.is_smaller_than(self.derivative.mul(distance))
     }
 }
 
-/// The points of an orbit, starting with 0.
+/// The points of a reference orbit, starting at 0, and the state needed to extend it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(in crate::mandelbrot) struct Orbit {
+pub(in crate::mandelbrot) struct ReferenceOrbit {
     pub(super) points: Vec<[f64; 2]>,
-    /// The points that are smaller than [`TINY`], by index.
-    tiny: Vec<(usize, Wide)>,
-    iteration: Iteration,
-    /// The binary exponent of the distance between pixels.
+    /// Extended-exponent copies of the points below [`TINY_THRESHOLD`], sorted by orbit index.
+    tiny_points: Vec<(usize, ScaledComplex)>,
+    precise: PreciseOrbit,
+    /// The binary exponent of the pixel spacing.
     spacing_log2: i32,
-    /// Brent's cycle detection: the point at the last index that was a power of two.
-    saved: ([Fixed; 2], usize),
+    /// A point and its index, saved at every power-of-two index for Brent's cycle detection.
+    checkpoint: ([FixedPoint; 2], usize),
     /// The earlier index whose point equals the last one, if the orbit has converged to a cycle.
-    pub(super) cycle: Option<usize>,
+    pub(super) cycle_start: Option<usize>,
 }
 
-impl Orbit {
-    /// Starts the orbit of an image with this center and pixel spacing.
-    pub(super) fn new(center: &[Fixed; 2], spacing_log2: i32) -> Self {
-        let iteration = Iteration::new(center);
-        let saved = (iteration.z.clone(), 0);
-        Self { points: vec![[0.0; 2]], tiny: Vec::new(), iteration, spacing_log2, saved, cycle: None }
+impl ReferenceOrbit {
+    /// Creates an orbit that contains only the initial point 0.
+    pub(super) fn new(center: &[FixedPoint; 2], spacing_log2: i32) -> Self {
+        let precise = PreciseOrbit::new(center);
+        let checkpoint = (precise.z.clone(), 0);
+        Self { points: vec![[0.0; 2]], tiny_points: Vec::new(), precise, spacing_log2, checkpoint, cycle_start: None }
     }
 
-    /// True if [`Orbit::new`] was called with these arguments.
-    pub(super) fn is_for(&self, center: &[Fixed; 2], spacing_log2: i32) -> bool {
-        (&self.iteration.c, self.spacing_log2) == (center, spacing_log2)
+    /// Returns true if the orbit was created with this center and pixel spacing.
+    pub(super) fn matches(&self, center: &[FixedPoint; 2], spacing_log2: i32) -> bool {
+        (&self.precise.c, self.spacing_log2) == (center, spacing_log2)
     }
 
-    /// Encodes the orbit for [`Preloaded::set`] in another process of the same program.
+    /// Serializes the orbit for [`PreloadedOrbit::set`] in another process of the same executable.
     pub(in crate::mandelbrot) fn encode(&self) -> Option<Vec<u8>> {
         postcard::to_allocvec(self).ok()
     }
 
-    /// Extends the orbit to `limit` iterations, unless it is complete earlier.
-    pub(super) fn extend(&mut self, limit: u32, cancel: &Cancel) -> Result<(), Cancelled> {
-        while self.last() < limit as usize && !self.is_complete() {
-            if self.points.len().is_multiple_of(ITERATIONS_PER_CHECK) && cancel.is_set() {
+    /// Extends the orbit to `max_iterations`, stopping early if it is complete.
+    pub(super) fn extend(&mut self, max_iterations: u32, cancel: &CancelFlag) -> Result<(), Cancelled> {
+        while self.last_index() < max_iterations as usize && !self.is_complete() {
+            if self.points.len().is_multiple_of(CANCEL_CHECK_ITERATIONS) && cancel.is_set() {
                 return Err(Cancelled);
             }
-            self.iteration.advance();
-            let point = self.iteration.point;
-            if point.size() < TINY {
-                self.tiny.push((self.points.len(), point));
+            self.precise.advance();
+            let point = self.precise.rounded_z;
+            if point.max_norm() < TINY_THRESHOLD {
+                self.tiny_points.push((self.points.len(), point));
             }
-            self.points.push(point.parts().into());
+            self.points.push(point.to_f64_parts().into());
             self.detect_cycle();
         }
         Ok(())
     }
 
-    /// True if more points would be of no use. Pixels rebase at the end of the orbit, which rounds the last point to 53 bits. Once a
-    /// minibrot's nucleus is near the center, that error is far below a pixel, so one period of the orbit is enough.
+    /// Returns true if no further points are needed: the orbit has escaped, entered a cycle or completed one period of
+    /// a nearby minibrot.
+    ///
+    /// Pixels rebase at the end of the orbit, which rounds the last point to 53 bits. If a minibrot's nucleus is near
+    /// the center, that error is far smaller than a pixel, so one period is enough.
     fn is_complete(&self) -> bool {
-        let has_period = self.iteration.has_root_within(Wide::ONE.scaled(self.spacing_log2 + PERIOD_RADIUS_LOG2));
-        has_period || self.iteration.has_escaped() || self.cycle.is_some()
+        let is_near_nucleus =
+            self.precise.has_root_within(ScaledComplex::ONE.mul_pow2(self.spacing_log2 + PERIOD_RADIUS_LOG2));
+        is_near_nucleus || self.precise.has_escaped() || self.cycle_start.is_some()
     }
 
     fn detect_cycle(&mut self) {
-        let (saved, index) = &self.saved;
-        let z = &self.iteration.z;
-        if self.points.last() == self.points.get(*index) && z.iter().zip(saved).all(|(z, saved)| z.is_at(saved)) {
-            self.cycle = Some(*index);
-        } else if self.last().is_power_of_two() {
-            self.saved = (z.clone(), self.last());
+        let (checkpoint_z, checkpoint_index) = &self.checkpoint;
+        let z = &self.precise.z;
+        if self.points.last() == self.points.get(*checkpoint_index)
+            && z.iter().zip(checkpoint_z).all(|(z, checkpoint)| z.approx_eq(checkpoint))
+        {
+            self.cycle_start = Some(*checkpoint_index);
+        } else if self.last_index().is_power_of_two() {
+            self.checkpoint = (z.clone(), self.last_index());
         }
     }
 
-    /// Returns a point with an extended exponent.
-    pub(super) fn wide(&self, index: usize) -> Wide {
+    /// Returns the point at `index` with an extended exponent.
+    pub(super) fn scaled_point(&self, index: usize) -> ScaledComplex {
         let [re, im] = self.points[index];
-        if re.abs().max(im.abs()) >= TINY {
-            return Wide::new(re, im, 0);
+        if re.abs().max(im.abs()) >= TINY_THRESHOLD {
+            return ScaledComplex::new(re, im, 0);
         }
-        self.tiny.binary_search_by_key(&index, |(index, _)| *index).map_or(Wide::ZERO, |found| self.tiny[found].1)
+        self.tiny_points
+            .binary_search_by_key(&index, |(index, _)| *index)
+            .map_or(ScaledComplex::ZERO, |position| self.tiny_points[position].1)
     }
 
-    /// The index of the last point.
-    pub(super) fn last(&self) -> usize {
+    pub(super) fn last_index(&self) -> usize {
         self.points.len() - 1
     }
 }
 
-/// An orbit that planning has already computed on this machine, until a task takes it.
+/// Holds an orbit that was computed during planning on this machine, until a task takes it.
 #[derive(Debug, Default)]
-pub(in crate::mandelbrot) struct Preloaded(Mutex<Option<Arc<Orbit>>>);
+pub(in crate::mandelbrot) struct PreloadedOrbit(Mutex<Option<Arc<ReferenceOrbit>>>);
 
-impl Preloaded {
+impl PreloadedOrbit {
     pub(in crate::mandelbrot) fn set(&self, bytes: &[u8]) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = postcard::from_bytes(bytes).ok().map(Arc::new);
     }
 
-    pub(in crate::mandelbrot) fn take(&self) -> Option<Arc<Orbit>> {
+    pub(in crate::mandelbrot) fn take(&self) -> Option<Arc<ReferenceOrbit>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 }

@@ -1,204 +1,224 @@
 //! Computes the iteration counts of pixels by perturbation.
 //!
-//! Each round advances every unfinished pixel: alone with an extended exponent while its delta is too small for f64, and otherwise
-//! in a vector group (see `lanes`). The remaining pixels are then packed into full groups for the next round.
+//! The pixels are processed in rounds. In each round, a pixel whose delta is too small for `f64` is first iterated in
+//! scalar code with an extended exponent. All unfinished pixels are then packed into full groups for the SIMD loop in
+//! `simd_loop`.
 
-use super::Deep;
-use super::bla::Bla;
-use super::orbit::TINY;
-use super::wide::Wide;
-use crate::Cancel;
-use crate::mandelbrot::escape::reference::Escape;
-use crate::mandelbrot::escape::{self, Cancelled, SMOOTH_ESCAPE, SMOOTH_STEPS};
+use super::PerturbationReference;
+use super::bla::BlaStep;
+use super::orbit::TINY_THRESHOLD;
+use super::scaled_complex::ScaledComplex;
+use crate::CancelFlag;
+use crate::mandelbrot::escape::scalar::EscapeResult;
+use crate::mandelbrot::escape::{self, Cancelled, MAX_SMOOTHING_ITERATIONS, SMOOTH_BAILOUT_SQUARED};
 use crate::simd::Simd;
 
-/// The widest group of any instruction set.
-const MAX_GROUP: usize = 24;
+/// Maximum number of lanes in a group, over all instruction sets.
+const MAX_GROUP_LANES: usize = 24;
 
-/// Maximum number of iterations between two checks of `cancel`, not counting those that one BLA step skips.
-pub(in crate::mandelbrot) const ITERATIONS_PER_CHECK: usize = 1 << 18;
+/// Maximum number of iterations between cancellation checks, not counting those that a single BLA step skips.
+pub(in crate::mandelbrot) const CANCEL_CHECK_ITERATIONS: usize = 1 << 18;
 
-/// The square of [`TINY`].
-pub(in crate::mandelbrot) const TINY_SQUARED: f64 = TINY * TINY;
+/// The square of [`TINY_THRESHOLD`].
+pub(in crate::mandelbrot) const TINY_THRESHOLD_SQUARED: f64 = TINY_THRESHOLD * TINY_THRESHOLD;
 
-/// An unfinished pixel.
-struct Pixel {
-    /// Position in the caller's list.
+/// The iteration state of an unfinished pixel.
+struct DeepPixel {
+    /// Index of the pixel in the caller's list.
     id: usize,
     /// Delta from the reference orbit.
-    z: Wide,
-    /// Delta from the center.
-    c: Wide,
-    /// Index into the reference orbit.
-    index: usize,
+    z: ScaledComplex,
+    /// Offset from the image's center.
+    c: ScaledComplex,
+    orbit_index: usize,
+    /// Number of iterations so far.
     count: u64,
-    /// Brent's cycle detection: `z` and `index` after the last power of two of `visits`.
-    saved: (Wide, usize),
-    visits: u32,
+    /// `z` and `orbit_index` when `cycle_checks` was last a power of two, for Brent's cycle detection.
+    checkpoint: (ScaledComplex, usize),
+    cycle_checks: u32,
 }
 
-/// Pixels in the layout of the vector loop.
+/// A group of pixels in structure-of-arrays layout, for the SIMD loop.
 #[derive(Default)]
-pub(in crate::mandelbrot) struct Group {
-    pub(in crate::mandelbrot) length: usize,
+pub(in crate::mandelbrot) struct DeepPixelGroup {
+    pub(in crate::mandelbrot) len: usize,
     /// Delta from the reference orbit.
-    pub(in crate::mandelbrot) x: [f64; MAX_GROUP],
-    pub(in crate::mandelbrot) y: [f64; MAX_GROUP],
-    /// Delta from the center.
-    pub(in crate::mandelbrot) re: [f64; MAX_GROUP],
-    pub(in crate::mandelbrot) im: [f64; MAX_GROUP],
-    /// Index into the reference orbit.
-    pub(in crate::mandelbrot) index: [f64; MAX_GROUP],
-    /// The iteration count minus the index.
-    pub(in crate::mandelbrot) base: [f64; MAX_GROUP],
-    /// The lanes that have escaped, as bits.
-    pub(in crate::mandelbrot) escaped: u64,
-    /// The lanes that have reached the limit or a cycle, as bits.
-    pub(in crate::mandelbrot) inside: u64,
+    pub(in crate::mandelbrot) x: [f64; MAX_GROUP_LANES],
+    pub(in crate::mandelbrot) y: [f64; MAX_GROUP_LANES],
+    /// Offset from the image's center.
+    pub(in crate::mandelbrot) re: [f64; MAX_GROUP_LANES],
+    pub(in crate::mandelbrot) im: [f64; MAX_GROUP_LANES],
+    pub(in crate::mandelbrot) orbit_index: [f64; MAX_GROUP_LANES],
+    /// The iteration count minus `orbit_index`.
+    pub(in crate::mandelbrot) count_offset: [f64; MAX_GROUP_LANES],
+    /// Bitmask of the lanes that have escaped.
+    pub(in crate::mandelbrot) escaped_lanes: u64,
+    /// Bitmask of the lanes that have reached the iteration limit or entered a cycle.
+    pub(in crate::mandelbrot) interior_lanes: u64,
 }
 
-impl Pixel {
-    /// Records the current state, and returns true if the pixel has been in it before.
-    fn repeats(&mut self) -> bool {
-        let repeats = self.visits > 0 && (self.z, self.index) == self.saved;
-        self.visits += 1;
-        if self.visits.is_power_of_two() {
-            self.saved = (self.z, self.index);
+impl DeepPixel {
+    /// Returns true if the pixel's state equals its checkpoint, which means that it is in a cycle. Updates the
+    /// checkpoint when it is due.
+    fn check_cycle(&mut self) -> bool {
+        let is_repeat = self.cycle_checks > 0 && (self.z, self.orbit_index) == self.checkpoint;
+        self.cycle_checks += 1;
+        if self.cycle_checks.is_power_of_two() {
+            self.checkpoint = (self.z, self.orbit_index);
         }
-        repeats
+        is_repeat
     }
 }
 
-impl Group {
-    fn of(pixels: &[Pixel]) -> Self {
-        let mut group = Self { length: pixels.len(), ..Self::default() };
+impl DeepPixelGroup {
+    fn from_pixels(pixels: &[DeepPixel]) -> Self {
+        let mut group = Self { len: pixels.len(), ..Self::default() };
         for (lane, pixel) in pixels.iter().enumerate() {
-            (group.x[lane], group.y[lane]) = pixel.z.parts();
-            (group.re[lane], group.im[lane]) = pixel.c.parts();
-            group.index[lane] = pixel.index as f64;
-            group.base[lane] = pixel.count as f64 - pixel.index as f64;
+            (group.x[lane], group.y[lane]) = pixel.z.to_f64_parts();
+            (group.re[lane], group.im[lane]) = pixel.c.to_f64_parts();
+            group.orbit_index[lane] = pixel.orbit_index as f64;
+            group.count_offset[lane] = pixel.count as f64 - pixel.orbit_index as f64;
         }
         group
     }
 }
 
-impl Deep {
-    /// Computes the pixels at these offsets from the center. This is fastest if consecutive pixels are close to each other.
-    pub(in crate::mandelbrot) fn escapes(
+impl PerturbationReference {
+    /// Iterates the pixels at the given offsets from the center. This is fastest if consecutive pixels are close
+    /// together.
+    pub(in crate::mandelbrot) fn iterate_pixels(
         &self,
         simd: Simd,
-        offsets: impl IntoIterator<Item = Wide>,
-        limit: u32,
-        cancel: &Cancel,
-    ) -> Result<Vec<Escape>, Cancelled> {
-        // The first iteration leads from 0 to c.
-        let start = |(id, c)| Pixel { id, z: c, c, index: 1, count: 1, saved: (c, 0), visits: 0 };
-        let mut pixels: Vec<Pixel> = offsets.into_iter().enumerate().map(start).collect();
-        let mut escapes = vec![Escape { count: limit, steps: limit, magnitude: 0.0 }; pixels.len()];
-        let mut finished = vec![false; pixels.len()];
+        offsets: impl IntoIterator<Item = ScaledComplex>,
+        max_iterations: u32,
+        cancel: &CancelFlag,
+    ) -> Result<Vec<EscapeResult>, Cancelled> {
+        // The first iteration always maps 0 to c, so pixels start after it.
+        let new_pixel =
+            |(id, c)| DeepPixel { id, z: c, c, orbit_index: 1, count: 1, checkpoint: (c, 0), cycle_checks: 0 };
+        let mut pixels: Vec<DeepPixel> = offsets.into_iter().enumerate().map(new_pixel).collect();
+        let mut results =
+            vec![
+                EscapeResult { count: max_iterations, total_iterations: max_iterations, magnitude_squared: 0.0 };
+                pixels.len()
+            ];
+        let mut is_finished = vec![false; pixels.len()];
         while !pixels.is_empty() {
-            pixels.retain_mut(|pixel| !finished[pixel.id] && self.iterate_tiny(pixel, limit, cancel));
-            for pixels in pixels.chunks_mut(escape::deep_group_width(simd)) {
-                let mut group = Group::of(pixels);
-                escape::iterate_deep_group(simd, self, &mut group, limit, cancel)?;
-                for (lane, pixel) in pixels.iter_mut().enumerate() {
-                    pixel.z = Wide::new(group.x[lane], group.y[lane], 0);
-                    pixel.index = group.index[lane] as usize;
-                    pixel.count = (group.base[lane] + group.index[lane]) as u64;
-                    finished[pixel.id] = (group.escaped | group.inside) >> lane & 1 == 1;
-                    if group.escaped >> lane & 1 == 1 {
-                        escapes[pixel.id] = self.smoothed(pixel);
+            pixels.retain_mut(|pixel| !is_finished[pixel.id] && self.iterate_tiny(pixel, max_iterations, cancel));
+            for chunk in pixels.chunks_mut(escape::deep_group_width(simd)) {
+                let mut group = DeepPixelGroup::from_pixels(chunk);
+                escape::iterate_deep_group(simd, self, &mut group, max_iterations, cancel)?;
+                for (lane, pixel) in chunk.iter_mut().enumerate() {
+                    pixel.z = ScaledComplex::new(group.x[lane], group.y[lane], 0);
+                    pixel.orbit_index = group.orbit_index[lane] as usize;
+                    pixel.count = (group.count_offset[lane] + group.orbit_index[lane]) as u64;
+                    is_finished[pixel.id] = (group.escaped_lanes | group.interior_lanes) >> lane & 1 == 1;
+                    if group.escaped_lanes >> lane & 1 == 1 {
+                        results[pixel.id] = self.finish_escaped(pixel);
                     }
                 }
             }
         }
-        if cancel.is_set() { Err(Cancelled) } else { Ok(escapes) }
+        if cancel.is_set() { Err(Cancelled) } else { Ok(results) }
     }
 
-    /// Iterates a pixel while its delta is too small for f64. Returns false if it is inside the set, or if `cancel` is set.
-    fn iterate_tiny(&self, pixel: &mut Pixel, limit: u32, cancel: &Cancel) -> bool {
-        let (last, cycle) = self.end();
-        // A pixel may alternate between this loop and the vector loop, so that neither sees a whole cycle.
-        if pixel.z.size() < TINY && pixel.repeats() {
+    /// Iterates a pixel for as long as its delta is too small for `f64`.
+    ///
+    /// Returns true if the pixel should continue in the SIMD loop, and false if it is inside the set or `cancel` is
+    /// set.
+    fn iterate_tiny(&self, pixel: &mut DeepPixel, max_iterations: u32, cancel: &CancelFlag) -> bool {
+        let (last_index, cycle_start) = self.orbit_end();
+        // Check for a cycle on entry too. A pixel may alternate between this loop and the SIMD loop, in which case
+        // neither loop sees a complete cycle.
+        if pixel.z.max_norm() < TINY_THRESHOLD && pixel.check_cycle() {
             return false;
         }
         loop {
-            let size = pixel.z.size();
-            if size >= TINY {
+            let delta_norm = pixel.z.max_norm();
+            if delta_norm >= TINY_THRESHOLD {
                 return true;
             }
-            if pixel.count >= u64::from(limit) || cancel.is_set() {
+            if pixel.count >= u64::from(max_iterations) || cancel.is_set() {
                 return false;
             }
-            if let Some(restart) = self.restart(pixel, (last, cycle)) {
-                (pixel.z, pixel.index) = restart;
-                if pixel.repeats() {
+            if let Some(new_state) = self.rebase_or_wrap(pixel, (last_index, cycle_start)) {
+                (pixel.z, pixel.orbit_index) = new_state;
+                if pixel.check_cycle() {
                     return false;
                 }
                 continue;
             }
             let z = pixel.z;
             let c = pixel.c;
-            let bla = self.blas_from(pixel.index).take_while(|(bla, _)| size < bla.radius).last();
-            let (z, length) = match bla {
-                Some((bla, length)) => (bla.apply(z, c), length),
-                None => (self.orbit.wide(pixel.index).scaled(1).plus(z).product(z).plus(c), 1),
+            let longest_step =
+                self.bla_steps_at(pixel.orbit_index).take_while(|(step, _)| delta_norm < step.radius).last();
+            let (z, step_len) = match longest_step {
+                Some((step, step_len)) => (step.apply(z, c), step_len),
+                None => (self.orbit.scaled_point(pixel.orbit_index).mul_pow2(1).add(z).mul(z).add(c), 1),
             };
             pixel.z = z;
-            pixel.index += length;
-            pixel.count += length as u64;
+            pixel.orbit_index += step_len;
+            pixel.count += step_len as u64;
         }
     }
 
-    /// Returns the new delta and index of a pixel with a tiny delta, if it has to return to an earlier point of the reference orbit.
-    fn restart(&self, pixel: &Pixel, (last, cycle): (usize, Option<usize>)) -> Option<(Wide, usize)> {
-        let [re, im] = self.orbit.points[pixel.index];
-        if pixel.index != last && re.abs().max(im.abs()) > 4.0 * TINY {
+    /// Returns the new delta and orbit index of a pixel with a tiny delta if it must rebase or wrap around to the start
+    /// of the reference orbit's cycle. Returns `None` if it can continue from its current index.
+    fn rebase_or_wrap(
+        &self,
+        pixel: &DeepPixel,
+        (last_index, cycle_start): (usize, Option<usize>),
+    ) -> Option<(ScaledComplex, usize)> {
+        let [re, im] = self.orbit.points[pixel.orbit_index];
+        if pixel.orbit_index != last_index && re.abs().max(im.abs()) > 4.0 * TINY_THRESHOLD {
             return None;
         }
-        let sum = self.orbit.wide(pixel.index).plus(pixel.z);
-        match cycle {
-            _ if sum.is_nearer(pixel.z) => Some((sum, 0)),
-            _ if pixel.index != last => None,
+        let full_z = self.orbit.scaled_point(pixel.orbit_index).add(pixel.z);
+        match cycle_start {
+            _ if full_z.is_smaller_than(pixel.z) => Some((full_z, 0)),
+            _ if pixel.orbit_index != last_index => None,
             Some(start) => Some((pixel.z, start)),
-            None => Some((sum, 0)),
+            None => Some((full_z, 0)),
         }
     }
 
-    /// The points of the reference orbit.
+    /// Returns the points of the reference orbit.
     #[inline(always)]
-    pub(in crate::mandelbrot) fn points(&self) -> &[[f64; 2]] {
+    pub(in crate::mandelbrot) fn orbit_points(&self) -> &[[f64; 2]] {
         &self.orbit.points
     }
 
-    /// Returns the last index that pixels reach, and the earlier index with the same point if the orbit is periodic.
+    /// Returns the last orbit index that a pixel can reach and, if the orbit is periodic, the earlier index that has
+    /// the same point.
     #[inline(always)]
-    pub(in crate::mandelbrot) fn end(&self) -> (usize, Option<usize>) {
-        let last = self.blas.last_index;
-        (last, self.orbit.cycle.filter(|_| last == self.orbit.last()))
+    pub(in crate::mandelbrot) fn orbit_end(&self) -> (usize, Option<usize>) {
+        let last_index = self.bla_table.last_index;
+        (last_index, self.orbit.cycle_start.filter(|_| last_index == self.orbit.last_index()))
     }
 
-    /// Returns the BLA steps that start at an index, with their lengths, from the shortest to the longest.
+    /// Returns the BLA steps that start at orbit index `index` with their lengths in iterations, shortest first.
     #[inline(always)]
-    pub(in crate::mandelbrot) fn blas_from(&self, index: usize) -> impl Iterator<Item = (&Bla, usize)> {
-        self.blas.starting_at(index)
+    pub(in crate::mandelbrot) fn bla_steps_at(&self, index: usize) -> impl Iterator<Item = (&BlaStep, usize)> {
+        self.bla_table.steps_at(index)
     }
 
-    /// Iterates an escaped pixel a little further, for smooth colors.
-    fn smoothed(&self, pixel: &Pixel) -> Escape {
-        let [[x, y], center] = [pixel.index, 1].map(|index| self.orbit.points[index]);
-        let z = pixel.z.parts();
-        let c = pixel.c.parts();
+    /// Runs the extra iterations that smooth coloring needs on an escaped pixel, and returns its result.
+    fn finish_escaped(&self, pixel: &DeepPixel) -> EscapeResult {
+        let [[x, y], center] = [pixel.orbit_index, 1].map(|index| self.orbit.points[index]);
+        let z = pixel.z.to_f64_parts();
+        let c = pixel.c.to_f64_parts();
         let count = pixel.count as u32;
         let mut x = x + z.0;
         let mut y = y + z.1;
         let re = center[0] + c.0;
         let im = center[1] + c.1;
-        let mut steps = count;
-        while steps < count.saturating_add(SMOOTH_STEPS) && x * x + y * y <= SMOOTH_ESCAPE {
+        let mut total_iterations = count;
+        while total_iterations < count.saturating_add(MAX_SMOOTHING_ITERATIONS)
+            && x * x + y * y <= SMOOTH_BAILOUT_SQUARED
+        {
             (x, y) = (x * x - y * y + re, 2.0 * x * y + im);
-            steps += 1;
+            total_iterations += 1;
         }
-        Escape { count, steps, magnitude: x * x + y * y }
+        EscapeResult { count, total_iterations, magnitude_squared: x * x + y * y }
     }
 }

@@ -1,4 +1,4 @@
-//! AVX2 with FMA: four points a vector.
+//! Vector operations for AVX2 with FMA, with four `f64` lanes.
 
 use std::arch::asm;
 use std::arch::x86_64::{
@@ -9,33 +9,36 @@ use std::arch::x86_64::{
     _mm256_storeu_pd, _mm256_sub_pd,
 };
 
-engine!(#[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]);
-finish!(#[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]);
-trap!(#[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]);
-early!(#[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]);
-lanes!(3, #[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]);
+define_main_loop!(#[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]);
+define_exact_count!(#[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]);
+define_interior_detection!(#[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]);
+define_early_escape_filter!(#[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]);
+define_perturbation_loop!(3, #[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]);
 
-/// Points of a vector.
+/// Number of `f64` lanes in a vector.
 const LANES: usize = 4;
 
-/// Vectors of a group: enough to hide the latency of a step; c comes from memory.
-const GROUP: usize = 6;
+/// Number of vectors in a group, which is enough to hide the latency of an iteration. The values of c are read from
+/// memory.
+const GROUP_VECTORS: usize = 6;
 
 type Vector = __m256d;
 type Mask = __m256d;
 
-/// Every mask, by its bits. From a table, because a mask that the compiler sees through becomes a masked store wherever a
-/// merged vector is stored, which takes dozens of cycles on some CPUs.
-static MASKS: [[f64; LANES]; 1 << LANES] = masks();
+/// The mask for each bitmask.
+///
+/// A lookup table hides the mask from the optimizer. Otherwise, a blend followed by a store would become a masked
+/// store, which takes dozens of cycles on some CPUs.
+static MASK_TABLE: [[f64; LANES]; 1 << LANES] = build_mask_table();
 
-const fn masks() -> [[f64; LANES]; 1 << LANES] {
+const fn build_mask_table() -> [[f64; LANES]; 1 << LANES] {
     let mut masks = [[0.0; LANES]; 1 << LANES];
     let mut i = 0;
     while i < LANES << LANES {
-        let bits = i / LANES;
+        let bitmask = i / LANES;
         let lane = i % LANES;
-        if bits >> lane & 1 == 1 {
-            masks[bits][lane] = f64::from_bits(u64::MAX);
+        if bitmask >> lane & 1 == 1 {
+            masks[bitmask][lane] = f64::from_bits(u64::MAX);
         }
         i += 1;
     }
@@ -66,14 +69,14 @@ fn multiply(a: Vector, b: Vector) -> Vector {
     _mm256_mul_pd(a, b)
 }
 
-/// a·b + c, rounded once.
+/// Returns a·b + c with a single rounding (FMA).
 #[inline]
 #[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]
 fn multiply_add(a: Vector, b: Vector, c: Vector) -> Vector {
     _mm256_fmadd_pd(a, b, c)
 }
 
-/// c − a·b, rounded once.
+/// Returns c − a·b with a single rounding (FMA).
 #[inline]
 #[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]
 fn subtract_product(c: Vector, a: Vector, b: Vector) -> Vector {
@@ -82,124 +85,126 @@ fn subtract_product(c: Vector, a: Vector, b: Vector) -> Vector {
 
 #[inline]
 #[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]
-fn smaller(a: Vector, b: Vector) -> Vector {
+fn min(a: Vector, b: Vector) -> Vector {
     _mm256_min_pd(a, b)
 }
 
-/// The smallest of a vector's numbers.
+/// Returns the minimum over all lanes.
 #[inline]
 #[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]
-fn smallest_of(a: Vector) -> f64 {
+fn reduce_min(a: Vector) -> f64 {
     let halves = _mm_min_pd(_mm256_castpd256_pd128(a), _mm256_extractf128_pd::<1>(a));
     _mm_cvtsd_f64(_mm_min_sd(halves, _mm_unpackhi_pd(halves, halves)))
 }
 
 #[inline]
 #[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]
-fn equal(a: Vector, b: Vector) -> Mask {
+fn cmp_eq(a: Vector, b: Vector) -> Mask {
     _mm256_cmp_pd::<_CMP_EQ_OQ>(a, b)
 }
 
-/// a <= b; false for NaN.
+/// Compares `a <= b` in each lane. A lane with NaN compares false.
 #[inline]
 #[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]
-fn at_most(a: Vector, b: Vector) -> Mask {
+fn cmp_le(a: Vector, b: Vector) -> Mask {
     _mm256_cmp_pd::<_CMP_LE_OQ>(a, b)
 }
 
-/// Returns the lanes beyond `most` as bits; NaN counts as beyond. The sign of the difference tells, which NaN has too
-/// when it comes from infinities. A subtraction is used because it has units of its own.
+/// Returns a bitmask of the lanes that are greater than `threshold` or NaN.
+///
+/// Tests the sign bit of `threshold - a`, because subtraction has its own execution units. A NaN that results from
+/// infinities also has its sign bit set.
 #[inline]
 #[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]
-fn bits_beyond(a: Vector, most: f64) -> u64 {
-    bits(_mm256_sub_pd(splat(most), a))
+fn bitmask_gt(a: Vector, threshold: f64) -> u64 {
+    to_bitmask(_mm256_sub_pd(splat(threshold), a))
 }
 
 #[inline]
 #[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]
-fn both(a: Mask, b: Mask) -> Mask {
+fn mask_and(a: Mask, b: Mask) -> Mask {
     _mm256_and_pd(a, b)
 }
 
-/// The mask's lanes as bits.
+/// Converts a mask to an integer with one bit per lane.
 #[inline]
 #[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]
-fn bits(mask: Mask) -> u64 {
+fn to_bitmask(mask: Mask) -> u64 {
     _mm256_movemask_pd(mask) as u64
 }
 
-/// Returns the mask of the lanes that `bits` names.
+/// Converts an integer with one bit per lane to a mask.
 #[inline]
 #[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]
-fn mask_of(bits: u64) -> Mask {
-    load(&MASKS[bits as usize % MASKS.len()], 0)
+fn from_bitmask(bitmask: u64) -> Mask {
+    load(&MASK_TABLE[bitmask as usize % MASK_TABLE.len()], 0)
 }
 
-/// `yes` in the mask's lanes, `no` in the others.
+/// Takes each lane from `if_true` where `mask` is set, and from `if_false` elsewhere.
 #[inline]
 #[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]
-fn select(mask: Mask, yes: Vector, no: Vector) -> Vector {
-    _mm256_blendv_pd(no, yes, mask)
+fn select(mask: Mask, if_true: Vector, if_false: Vector) -> Vector {
+    _mm256_blendv_pd(if_false, if_true, mask)
 }
 
-/// For each choice of lanes: the places from which the halves of each lane of the result come.
-type Order = [[i32; 2 * LANES]; 1 << LANES];
+/// For each lane bitmask, the source indices of a 32-bit permutation. Each `f64` lane takes two indices.
+type PermutationTable = [[i32; 2 * LANES]; 1 << LANES];
 
-/// Order that puts the chosen lanes first, and keeps their order.
-static PACKED: Order = order(false);
+/// Permutations that move the selected lanes to the front, preserving their order.
+static COMPRESS_TABLE: PermutationTable = build_permutation_table(false);
 
-/// Order that puts the first lanes where the chosen ones are, and keeps their order.
-static SPREAD: Order = order(true);
+/// Permutations that move the leading lanes to the selected positions, preserving their order.
+static EXPAND_TABLE: PermutationTable = build_permutation_table(true);
 
-const fn order(spreads: bool) -> Order {
-    let mut order = [[0; 2 * LANES]; 1 << LANES];
-    let mut bits = 0;
-    while bits < 1 << LANES {
+const fn build_permutation_table(is_expand: bool) -> PermutationTable {
+    let mut table = [[0; 2 * LANES]; 1 << LANES];
+    let mut bitmask = 0;
+    while bitmask < 1 << LANES {
         let mut lane = 0;
-        let mut chosen = 0;
+        let mut packed_lane = 0;
         while lane < LANES {
-            if bits >> lane & 1 == 1 {
-                let (to, from) = if spreads { (lane, chosen) } else { (chosen, lane) };
-                order[bits][2 * to] = 2 * from as i32;
-                order[bits][2 * to + 1] = 2 * from as i32 + 1;
-                chosen += 1;
+            if bitmask >> lane & 1 == 1 {
+                let (dst, src) = if is_expand { (lane, packed_lane) } else { (packed_lane, lane) };
+                table[bitmask][2 * dst] = 2 * src as i32;
+                table[bitmask][2 * dst + 1] = 2 * src as i32 + 1;
+                packed_lane += 1;
             }
             lane += 1;
         }
-        bits += 1;
+        bitmask += 1;
     }
-    order
+    table
 }
 
-/// Puts the lanes that `lanes` names first. The lanes after them have no meaning.
+/// Moves the lanes selected by the bitmask `lanes` to the front. The remaining lanes are unspecified.
 #[inline]
 #[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]
-fn packed(lanes: u64, vector: Vector) -> Vector {
-    permuted(vector, &PACKED[lanes as usize % PACKED.len()])
+fn compress(lanes: u64, vector: Vector) -> Vector {
+    permute(vector, &COMPRESS_TABLE[lanes as usize % COMPRESS_TABLE.len()])
 }
 
-/// Puts the first lanes where `lanes` names some. The other lanes have no meaning.
+/// Moves the leading lanes to the positions selected by the bitmask `lanes`. The other lanes are unspecified.
 #[inline]
 #[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]
-fn spread(lanes: u64, vector: Vector) -> Vector {
-    permuted(vector, &SPREAD[lanes as usize % SPREAD.len()])
+fn expand(lanes: u64, vector: Vector) -> Vector {
+    permute(vector, &EXPAND_TABLE[lanes as usize % EXPAND_TABLE.len()])
 }
 
 #[inline]
 #[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]
-fn permuted(vector: Vector, order: &[i32; 2 * LANES]) -> Vector {
+fn permute(vector: Vector, indices: &[i32; 2 * LANES]) -> Vector {
     #[expect(unsafe_code, reason = "a vector load takes a pointer")]
-    // SAFETY: the array has a vector's length.
-    let order = unsafe { _mm256_loadu_si256(order.as_ptr().cast()) };
-    _mm256_castps_pd(_mm256_permutevar8x32_ps(_mm256_castpd_ps(vector), order))
+    // SAFETY: `indices` is exactly 256 bits long.
+    let indices = unsafe { _mm256_loadu_si256(indices.as_ptr().cast()) };
+    _mm256_castps_pd(_mm256_permutevar8x32_ps(_mm256_castpd_ps(vector), indices))
 }
 
 #[inline]
 #[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]
-fn load(from: &[f64], at: usize) -> Vector {
-    let lanes = &from[at..at + LANES];
+fn load(src: &[f64], offset: usize) -> Vector {
+    let lanes = &src[offset..offset + LANES];
     #[expect(unsafe_code, reason = "a vector load takes a pointer")]
-    // SAFETY: the slice has a vector's length.
+    // SAFETY: `lanes` has exactly `LANES` elements.
     unsafe {
         _mm256_loadu_pd(lanes.as_ptr())
     }
@@ -207,47 +212,55 @@ fn load(from: &[f64], at: usize) -> Vector {
 
 #[inline]
 #[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]
-fn store(vector: Vector, to: &mut [f64], at: usize) {
-    let lanes = &mut to[at..at + LANES];
+fn store(vector: Vector, dst: &mut [f64], offset: usize) {
+    let lanes = &mut dst[offset..offset + LANES];
     #[expect(unsafe_code, reason = "a vector store takes a pointer")]
-    // SAFETY: the slice has a vector's length.
+    // SAFETY: `lanes` has exactly `LANES` elements.
     unsafe {
         _mm256_storeu_pd(lanes.as_mut_ptr(), vector);
     }
 }
 
-/// Does the same as `select`, for a mask of whole lanes and a result that is stored where `no` came from.
+/// Like `select`, but uses bitwise operations, so each lane of `mask` must be all ones or all zeros. Use it when the
+/// result is stored to the address that `if_false` was loaded from.
 #[inline]
 #[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]
-fn merge(mask: Mask, yes: Vector, no: Vector) -> Vector {
-    _mm256_or_pd(_mm256_andnot_pd(mask, no), _mm256_and_pd(mask, yes))
+fn bitwise_select(mask: Mask, if_true: Vector, if_false: Vector) -> Vector {
+    _mm256_or_pd(_mm256_andnot_pd(mask, if_false), _mm256_and_pd(mask, if_true))
 }
 
-/// One step of a vector. Takes its x and y, the place of its c, and two registers for values in between.
+/// Emits the assembly for one iteration of one vector. The arguments are the registers for x and y, the byte offset of
+/// c, and two scratch registers.
 #[rustfmt::skip]
 macro_rules! step {
-    ($x:literal, $y:literal, $at:literal, $t:literal, $u:literal) => {
+    ($x:literal, $y:literal, $offset:literal, $t:literal, $u:literal) => {
         concat!(
             "vmovapd {", $t, "}, {", $y, "}\n",
             "vaddpd {", $u, "}, {", $x, "}, {", $x, "}\n",
-            "vfnmadd213pd {", $t, "}, {", $y, "}, ymmword ptr [{re} + ", $at, "]\n",
-            "vfmadd213pd {", $y, "}, {", $u, "}, ymmword ptr [{im} + ", $at, "]\n",
+            "vfnmadd213pd {", $t, "}, {", $y, "}, ymmword ptr [{re} + ", $offset, "]\n",
+            "vfmadd213pd {", $y, "}, {", $u, "}, ymmword ptr [{im} + ", $offset, "]\n",
             "vfmadd213pd {", $x, "}, {", $x, "}, {", $t, "}\n",
         )
     };
 }
 
-/// Makes that many steps of every lane, at least one.
+/// Iterates z <- z² + c on every lane, without escape checks. `iterations` must be at least 1.
 ///
-/// In assembly because x and y of six vectors leave four of the sixteen registers: a compiler that orders the
-/// operations otherwise moves some of x and y to memory and back in each step, which takes a third longer.
+/// This is written in assembly because x and y of six vectors occupy 12 of the 16 registers. The compiler's instruction
+/// order spills some of them in each iteration, which takes a third longer.
 #[inline]
 #[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]
-fn iterate(x: &mut Vectors, y: &mut Vectors, (re, im): (&[f64; GROUP_LANES], &[f64; GROUP_LANES]), steps: u32) {
+fn iterate(
+    x: &mut GroupVectors,
+    y: &mut GroupVectors,
+    (re, im): (&[f64; GROUP_LANES], &[f64; GROUP_LANES]),
+    iterations: u32,
+) {
     let [x0, x1, x2, x3, x4, x5] = x;
     let [y0, y1, y2, y3, y4, y5] = y;
-    #[expect(unsafe_code, reason = "the compiler doesn't keep x and y in registers")]
-    // SAFETY: reads re and im, which have six vectors; writes registers only.
+    #[expect(unsafe_code, reason = "inline assembly avoids register spills")]
+    // SAFETY: the assembly reads six vectors from each of `re` and `im`, which have that size. It writes only
+    // registers.
     unsafe {
         asm!(
             "2:",
@@ -259,7 +272,7 @@ fn iterate(x: &mut Vectors, y: &mut Vectors, (re, im): (&[f64; GROUP_LANES], &[f
             step!("x5", "y5", "160", "v", "w"),
             "sub {steps:e}, 1",
             "jnz 2b",
-            steps = inout(reg) steps => _,
+            steps = inout(reg) iterations => _,
             re = in(reg) re.as_ptr(),
             im = in(reg) im.as_ptr(),
             x0 = inout(ymm_reg) *x0, x1 = inout(ymm_reg) *x1, x2 = inout(ymm_reg) *x2,

@@ -1,4 +1,4 @@
-//! AVX-512F: eight points a vector, and masks in registers of their own.
+//! Vector operations for AVX-512F, with eight `f64` lanes and dedicated mask registers.
 
 use std::arch::asm;
 use std::arch::x86_64::{
@@ -7,17 +7,18 @@ use std::arch::x86_64::{
     _mm512_min_pd, _mm512_mul_pd, _mm512_reduce_min_pd, _mm512_set1_pd, _mm512_storeu_pd, _mm512_sub_pd,
 };
 
-engine!(#[target_feature(enable = "avx512f,avx2,fma,bmi1,bmi2,popcnt")]);
-finish!(#[target_feature(enable = "avx512f,avx2,fma,bmi1,bmi2,popcnt")]);
-trap!(#[target_feature(enable = "avx512f,avx2,fma,bmi1,bmi2,popcnt")]);
-early!(#[target_feature(enable = "avx512f,avx2,fma,bmi1,bmi2,popcnt")]);
-lanes!(3, #[target_feature(enable = "avx512f,avx2,fma,bmi1,bmi2,popcnt")]);
+define_main_loop!(#[target_feature(enable = "avx512f,avx2,fma,bmi1,bmi2,popcnt")]);
+define_exact_count!(#[target_feature(enable = "avx512f,avx2,fma,bmi1,bmi2,popcnt")]);
+define_interior_detection!(#[target_feature(enable = "avx512f,avx2,fma,bmi1,bmi2,popcnt")]);
+define_early_escape_filter!(#[target_feature(enable = "avx512f,avx2,fma,bmi1,bmi2,popcnt")]);
+define_perturbation_loop!(3, #[target_feature(enable = "avx512f,avx2,fma,bmi1,bmi2,popcnt")]);
 
-/// Points of a vector.
+/// Number of `f64` lanes in a vector.
 const LANES: usize = 8;
 
-/// Vectors of a group: enough to hide the latency of a step. Each has three of the 32 registers; c comes from memory.
-const GROUP: usize = 7;
+/// Number of vectors in a group, which is enough to hide the latency of an iteration. Each vector uses three of the 32
+/// registers, and the values of c are read from memory.
+const GROUP_VECTORS: usize = 7;
 
 type Vector = __m512d;
 type Mask = __mmask8;
@@ -46,14 +47,14 @@ fn multiply(a: Vector, b: Vector) -> Vector {
     _mm512_mul_pd(a, b)
 }
 
-/// a·b + c, rounded once.
+/// Returns a·b + c with a single rounding (FMA).
 #[inline]
 #[target_feature(enable = "avx512f,avx2,fma,bmi1,bmi2,popcnt")]
 fn multiply_add(a: Vector, b: Vector, c: Vector) -> Vector {
     _mm512_fmadd_pd(a, b, c)
 }
 
-/// c − a·b, rounded once.
+/// Returns c − a·b with a single rounding (FMA).
 #[inline]
 #[target_feature(enable = "avx512f,avx2,fma,bmi1,bmi2,popcnt")]
 fn subtract_product(c: Vector, a: Vector, b: Vector) -> Vector {
@@ -62,84 +63,84 @@ fn subtract_product(c: Vector, a: Vector, b: Vector) -> Vector {
 
 #[inline]
 #[target_feature(enable = "avx512f,avx2,fma,bmi1,bmi2,popcnt")]
-fn smaller(a: Vector, b: Vector) -> Vector {
+fn min(a: Vector, b: Vector) -> Vector {
     _mm512_min_pd(a, b)
 }
 
-/// The smallest of a vector's numbers.
+/// Returns the minimum over all lanes.
 #[inline]
 #[target_feature(enable = "avx512f,avx2,fma,bmi1,bmi2,popcnt")]
-fn smallest_of(a: Vector) -> f64 {
+fn reduce_min(a: Vector) -> f64 {
     _mm512_reduce_min_pd(a)
 }
 
 #[inline]
 #[target_feature(enable = "avx512f,avx2,fma,bmi1,bmi2,popcnt")]
-fn equal(a: Vector, b: Vector) -> Mask {
+fn cmp_eq(a: Vector, b: Vector) -> Mask {
     _mm512_cmp_pd_mask::<_CMP_EQ_OQ>(a, b)
 }
 
-/// a <= b; false for NaN.
+/// Compares `a <= b` in each lane. A lane with NaN compares false.
 #[inline]
 #[target_feature(enable = "avx512f,avx2,fma,bmi1,bmi2,popcnt")]
-fn at_most(a: Vector, b: Vector) -> Mask {
+fn cmp_le(a: Vector, b: Vector) -> Mask {
     _mm512_cmp_pd_mask::<_CMP_LE_OQ>(a, b)
 }
 
-/// Returns the lanes beyond `most` as bits; NaN counts as beyond.
+/// Returns a bitmask of the lanes that are greater than `threshold` or NaN.
 #[inline]
 #[target_feature(enable = "avx512f,avx2,fma,bmi1,bmi2,popcnt")]
-fn bits_beyond(a: Vector, most: f64) -> u64 {
-    bits(_mm512_cmp_pd_mask::<_CMP_NLE_UQ>(a, splat(most)))
+fn bitmask_gt(a: Vector, threshold: f64) -> u64 {
+    to_bitmask(_mm512_cmp_pd_mask::<_CMP_NLE_UQ>(a, splat(threshold)))
 }
 
 #[inline]
 #[target_feature(enable = "avx512f,avx2,fma,bmi1,bmi2,popcnt")]
-fn both(a: Mask, b: Mask) -> Mask {
+fn mask_and(a: Mask, b: Mask) -> Mask {
     a & b
 }
 
-/// The mask's lanes as bits.
+/// Converts a mask to an integer with one bit per lane.
 #[inline]
 #[target_feature(enable = "avx512f,avx2,fma,bmi1,bmi2,popcnt")]
-fn bits(mask: Mask) -> u64 {
+fn to_bitmask(mask: Mask) -> u64 {
     u64::from(mask)
 }
 
-/// Returns the mask of the lanes that `bits` names.
+/// Converts an integer with one bit per lane to a mask.
 #[inline]
 #[target_feature(enable = "avx512f,avx2,fma,bmi1,bmi2,popcnt")]
-fn mask_of(bits: u64) -> Mask {
-    bits as Mask
+fn from_bitmask(bitmask: u64) -> Mask {
+    bitmask as Mask
 }
 
-/// `yes` in the mask's lanes, `no` in the others.
+/// Takes each lane from `if_true` where `mask` is set, and from `if_false` elsewhere.
 #[inline]
 #[target_feature(enable = "avx512f,avx2,fma,bmi1,bmi2,popcnt")]
-fn select(mask: Mask, yes: Vector, no: Vector) -> Vector {
-    _mm512_mask_blend_pd(mask, no, yes)
+fn select(mask: Mask, if_true: Vector, if_false: Vector) -> Vector {
+    _mm512_mask_blend_pd(mask, if_false, if_true)
 }
 
-/// Puts the lanes that `lanes` names first. The lanes after them have no meaning.
+/// Moves the lanes selected by the bitmask `lanes` to the front. The remaining lanes are unspecified.
 #[inline]
 #[target_feature(enable = "avx512f,avx2,fma,bmi1,bmi2,popcnt")]
-fn packed(lanes: u64, vector: Vector) -> Vector {
-    _mm512_maskz_compress_pd(mask_of(lanes), vector)
+fn compress(lanes: u64, vector: Vector) -> Vector {
+    _mm512_maskz_compress_pd(from_bitmask(lanes), vector)
 }
 
-/// Puts the first lanes where `lanes` names some. The other lanes have no meaning.
+/// Moves the leading lanes to the positions selected by the bitmask `lanes`. The other lanes are unspecified.
 #[inline]
 #[target_feature(enable = "avx512f,avx2,fma,bmi1,bmi2,popcnt")]
-fn spread(lanes: u64, vector: Vector) -> Vector {
-    _mm512_maskz_expand_pd(mask_of(lanes), vector)
+fn expand(lanes: u64, vector: Vector) -> Vector {
+    _mm512_maskz_expand_pd(from_bitmask(lanes), vector)
 }
 
 #[inline]
 #[target_feature(enable = "avx512f,avx2,fma,bmi1,bmi2,popcnt")]
-fn load(from: &[f64], at: usize) -> Vector {
-    let lanes = &from[at..at + LANES];
+fn load(src: &[f64], offset: usize) -> Vector {
+    let lanes = &src[offset..offset + LANES];
     #[expect(unsafe_code, reason = "a vector load takes a pointer")]
-    // SAFETY: the slice has a vector's length.
+    // SAFETY: `lanes` has exactly `LANES` elements.
     unsafe {
         _mm512_loadu_pd(lanes.as_ptr())
     }
@@ -147,60 +148,68 @@ fn load(from: &[f64], at: usize) -> Vector {
 
 #[inline]
 #[target_feature(enable = "avx512f,avx2,fma,bmi1,bmi2,popcnt")]
-fn store(vector: Vector, to: &mut [f64], at: usize) {
-    let lanes = &mut to[at..at + LANES];
+fn store(vector: Vector, dst: &mut [f64], offset: usize) {
+    let lanes = &mut dst[offset..offset + LANES];
     #[expect(unsafe_code, reason = "a vector store takes a pointer")]
-    // SAFETY: the slice has a vector's length.
+    // SAFETY: `lanes` has exactly `LANES` elements.
     unsafe {
         _mm512_storeu_pd(lanes.as_mut_ptr(), vector);
     }
 }
 
-/// Does the same as `select`.
+/// Identical to `select`. Only AVX2 needs a separate implementation.
 #[inline]
 #[target_feature(enable = "avx512f,avx2,fma,bmi1,bmi2,popcnt")]
-fn merge(mask: Mask, yes: Vector, no: Vector) -> Vector {
-    select(mask, yes, no)
+fn bitwise_select(mask: Mask, if_true: Vector, if_false: Vector) -> Vector {
+    select(mask, if_true, if_false)
 }
 
-/// One step of a vector. Takes its x and y, a register for its next y, and the place of its c. The register of y is free then.
+/// Emits the assembly for one iteration of one vector. The arguments are the registers for x, y and the next y, and the
+/// byte offset of c. The old y register is clobbered.
 #[rustfmt::skip]
 macro_rules! step {
-    ($x:literal, $y:literal, $next:literal, $at:literal) => {
+    ($x:literal, $y:literal, $next:literal, $offset:literal) => {
         concat!(
             "vaddpd {", $next, "}, {", $x, "}, {", $x, "}\n",
-            "vfmadd213pd {", $next, "}, {", $y, "}, zmmword ptr [{im} + ", $at, "]\n",
-            "vfnmadd213pd {", $y, "}, {", $y, "}, zmmword ptr [{re} + ", $at, "]\n",
+            "vfmadd213pd {", $next, "}, {", $y, "}, zmmword ptr [{im} + ", $offset, "]\n",
+            "vfnmadd213pd {", $y, "}, {", $y, "}, zmmword ptr [{re} + ", $offset, "]\n",
             "vfmadd213pd {", $x, "}, {", $x, "}, {", $y, "}\n",
         )
     };
 }
 
-/// Makes that many steps of every lane.
+/// Iterates z <- z² + c on every lane, without escape checks.
 ///
-/// In assembly because y and the register for the next one change places with each step: two steps need no move between
-/// registers, where a compiler makes fifteen for twenty operations.
+/// This is written in assembly so that the registers for y and the next y can swap roles in each iteration. A pair of
+/// iterations then needs no register moves, whereas the compiler emits 15 moves per 20 arithmetic instructions.
 #[inline]
 #[target_feature(enable = "avx512f,avx2,fma,bmi1,bmi2,popcnt")]
-fn iterate(x: &mut Vectors, y: &mut Vectors, (re, im): (&[f64; GROUP_LANES], &[f64; GROUP_LANES]), steps: u32) {
-    if !steps.is_multiple_of(2) {
-        for vector in 0..GROUP {
-            let a = x[vector];
-            let b = y[vector];
-            let at = vector * LANES;
-            x[vector] = multiply_add(a, a, subtract_product(load(re, at), b, b));
-            y[vector] = multiply_add(add(a, a), b, load(im, at));
+fn iterate(
+    x: &mut GroupVectors,
+    y: &mut GroupVectors,
+    (re, im): (&[f64; GROUP_LANES], &[f64; GROUP_LANES]),
+    iterations: u32,
+) {
+    if !iterations.is_multiple_of(2) {
+        for i in 0..GROUP_VECTORS {
+            let a = x[i];
+            let b = y[i];
+            let offset = i * LANES;
+            x[i] = multiply_add(a, a, subtract_product(load(re, offset), b, b));
+            y[i] = multiply_add(add(a, a), b, load(im, offset));
         }
     }
-    if steps < 2 {
+    if iterations < 2 {
         return;
     }
     let [x0, x1, x2, x3, x4, x5, x6] = x;
     let [y0, y1, y2, y3, y4, y5, y6] = y;
-    // rustc types a discarded output (`_`) as a scalar. With those, LLVM runs out of registers here at opt-level 0.
-    let [t0, t1, t2, t3, t4, t5, t6] = &mut [splat(0.0); GROUP];
-    #[expect(unsafe_code, reason = "the compiler moves values between registers")]
-    // SAFETY: reads re and im, which have seven vectors; writes registers only.
+    // The scratch registers need real variables. rustc gives a discarded output (`_`) a scalar type, which makes LLVM
+    // run out of registers at opt-level 0.
+    let [t0, t1, t2, t3, t4, t5, t6] = &mut [splat(0.0); GROUP_VECTORS];
+    #[expect(unsafe_code, reason = "inline assembly avoids register moves")]
+    // SAFETY: the assembly reads seven vectors from each of `re` and `im`, which have that size. It writes only
+    // registers.
     unsafe {
         asm!(
             "2:",
@@ -220,7 +229,7 @@ fn iterate(x: &mut Vectors, y: &mut Vectors, (re, im): (&[f64; GROUP_LANES], &[f
             step!("x6", "t6", "y6", "384"),
             "sub {pairs:e}, 1",
             "jnz 2b",
-            pairs = inout(reg) steps / 2 => _,
+            pairs = inout(reg) iterations / 2 => _,
             re = in(reg) re.as_ptr(),
             im = in(reg) im.as_ptr(),
             x0 = inout(zmm_reg) *x0, x1 = inout(zmm_reg) *x1, x2 = inout(zmm_reg) *x2, x3 = inout(zmm_reg) *x3,

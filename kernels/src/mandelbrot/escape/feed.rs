@@ -1,117 +1,116 @@
-//! Hands out a rectangle's pixels to lanes that have become free, row by row. Three kinds of pixels aren't handed out. Those
-//! that need no iterations are painted here, and those on the rim are computed here, one by one. Those that are probably
-//! inside, because one next to them was thought to be, are set apart.
+//! Supplies a rectangle's pixels to free SIMD lanes in row-major order.
+//!
+//! Three kinds of pixels bypass the lanes of the main loop:
+//!
+//! - Pixels in the main cardioid or the period-2 bulb are painted without iterating.
+//! - Pixels near the bailout circle are computed with the scalar loop.
+//! - Pixels next to a known or suspected interior pixel become candidates for interior detection.
 
-use super::trap::LEAST_LIMIT;
-use super::{Batch, Cancelled, Paint, reference};
-use crate::Cancel;
-use crate::mandelbrot::grid::{Grid, Rect};
-use crate::mandelbrot::shortcuts::{is_on_rim, never_escapes};
+use super::interior::MIN_ITERATION_LIMIT;
+use super::{Cancelled, Painter, PixelBatch, scalar};
+use crate::CancelFlag;
+use crate::mandelbrot::grid::{Rect, SampleGrid};
+use crate::mandelbrot::shortcuts::{is_near_bailout_circle, never_escapes};
 
-/// Pixels looked at in one go; small enough for the nearest cache.
-const CHUNK: usize = 256;
+/// Number of pixels that are classified at a time. A chunk fits in the L1 cache.
+const CHUNK_LEN: usize = 256;
 
-/// Lanes of the largest group: room behind a chunk's last pixel, so that a whole group can be read from there.
-pub(super) const LARGEST_GROUP: usize = 56;
+/// Maximum number of lanes in a group. The chunk buffers have this much padding, so that a full group can be loaded
+/// from any offset.
+pub(super) const MAX_GROUP_LANES: usize = 56;
 
-/// Kinds of points, as bits. This one is computed by the lanes.
+/// Classification of a pixel that goes to the main loop: no flag is set.
 const NORMAL: u64 = 0;
-/// The point never escapes.
-const INSIDE: u64 = 1;
-/// The point is on the rim.
-const RIM: u64 = 2;
+/// Classification flag: the pixel is known never to escape.
+const INTERIOR: u64 = 1;
+/// Classification flag: the pixel is near the bailout circle.
+const NEAR_BAILOUT: u64 = 2;
 
-/// A pixel to be computed.
+/// A pixel that has not been computed yet.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Pixel {
+pub(super) struct PendingPixel {
     pub(super) re: f64,
     pub(super) im: f64,
-    /// The bits of its number within the rectangle, row by row: a vector of them is moved as one of floating-point numbers.
+    /// The row-major index within the rectangle, bit-cast to `f64` so that the same vector operations can move it.
     pub(super) index: f64,
 }
 
-/// The pixels still to be computed, and a chunk of a row that is ready to be handed out.
-pub(super) struct Feed<'a> {
-    grid: &'a Grid,
+/// A cursor over a rectangle's pixels, with a buffer of pixels that are ready for the main loop.
+pub(super) struct PixelFeed<'a> {
+    grid: &'a SampleGrid,
     rect: Rect,
-    limit: u32,
-    /// The next pixel that is not yet in the arrays.
+    max_iterations: u32,
+    /// Position of the next pixel to load into the buffer.
     row: u32,
     column: u32,
-    /// Ready pixels are at `start..end` of the arrays.
+    /// The ready pixels are at `start..end` in `re`, `im` and `index`.
     pub(super) start: usize,
     pub(super) end: usize,
-    pub(super) re: [f64; CHUNK + LARGEST_GROUP],
-    pub(super) im: [f64; CHUNK + LARGEST_GROUP],
-    pub(super) index: [f64; CHUNK + LARGEST_GROUP],
-    /// For each column, the period of the last pixel that was thought to be inside there; 0 if that has proved wrong, or if
-    /// there was none.
-    inside: Vec<u32>,
-    /// Pixels that are probably inside, each with the period of a pixel next to it.
-    pub(super) suspects: Vec<(Pixel, u32)>,
-    /// Pixels that were set apart in vain.
-    given_back: Vec<Pixel>,
+    pub(super) re: [f64; CHUNK_LEN + MAX_GROUP_LANES],
+    pub(super) im: [f64; CHUNK_LEN + MAX_GROUP_LANES],
+    pub(super) index: [f64; CHUNK_LEN + MAX_GROUP_LANES],
+    /// The period of the most recent known or suspected interior pixel in each column. The period is 0 if there is no
+    /// such pixel, or if interior detection rejected it.
+    column_periods: Vec<u32>,
+    /// Suspected interior pixels, each with the period of a neighboring pixel.
+    pub(super) interior_candidates: Vec<(PendingPixel, u32)>,
+    /// Candidates that interior detection has rejected, and that must go through the main loop.
+    requeued_pixels: Vec<PendingPixel>,
 }
 
-impl<'a> Feed<'a> {
-    pub(super) fn new(grid: &'a Grid, rect: Rect, limit: u32) -> Self {
-        let row = 0;
-        let column = 0;
-        let start = 0;
-        let end = 0;
-        let empty = [0.0; CHUNK + LARGEST_GROUP];
-        let inside = vec![0; if limit < LEAST_LIMIT { 0 } else { rect.width as usize }];
-        let suspects = Vec::new();
-        let given_back = Vec::new();
+impl<'a> PixelFeed<'a> {
+    pub(super) fn new(grid: &'a SampleGrid, rect: Rect, max_iterations: u32) -> Self {
+        let zeros = [0.0; CHUNK_LEN + MAX_GROUP_LANES];
+        let column_periods = vec![0; if max_iterations < MIN_ITERATION_LIMIT { 0 } else { rect.width as usize }];
         Self {
             grid,
             rect,
-            limit,
-            row,
-            column,
-            start,
-            end,
-            re: empty,
-            index: empty,
-            im: empty,
-            inside,
-            suspects,
-            given_back,
+            max_iterations,
+            row: 0,
+            column: 0,
+            start: 0,
+            end: 0,
+            re: zeros,
+            index: zeros,
+            im: zeros,
+            column_periods,
+            interior_candidates: Vec::new(),
+            requeued_pixels: Vec::new(),
         }
     }
 
-    /// Notes that this pixel is inside, on a cycle of this period; 0 takes that back.
-    pub(super) fn note_inside(&mut self, index: u64, period: u32) {
-        self.inside[(index % u64::from(self.rect.width)) as usize] = period;
+    /// Records the period of the interior pixel at `index` for its column. A period of 0 clears the record.
+    pub(super) fn set_column_period(&mut self, index: u64, period: u32) {
+        self.column_periods[(index % u64::from(self.rect.width)) as usize] = period;
     }
 
-    /// Takes back a pixel that was set apart: it has escaped, or isn't proved to stay.
-    pub(super) fn give_back(&mut self, pixel: Pixel) {
-        self.note_inside(pixel.index.to_bits(), 0);
-        self.given_back.push(pixel);
+    /// Requeues a candidate that has escaped or could not be proven to be interior.
+    pub(super) fn requeue(&mut self, pixel: PendingPixel) {
+        self.set_column_period(pixel.index.to_bits(), 0);
+        self.requeued_pixels.push(pixel);
     }
 
-    /// Returns the number of pixels that are ready. If there is none, [`Feed::refill`] may find more.
+    /// Returns the number of buffered pixels. If it is 0, [`PixelFeed::refill`] may load more.
     #[inline(always)]
-    pub(super) fn ready(&self) -> usize {
+    pub(super) fn ready_count(&self) -> usize {
         self.end - self.start
     }
 
-    /// Takes the next of the ready pixels.
+    /// Removes and returns the next buffered pixel.
     #[inline(always)]
-    pub(super) fn next(&mut self) -> Option<Pixel> {
-        if self.ready() == 0 {
+    pub(super) fn next_pixel(&mut self) -> Option<PendingPixel> {
+        if self.ready_count() == 0 {
             return None;
         }
-        let at = self.start;
+        let offset = self.start;
         self.start += 1;
-        Some(Pixel { re: self.re[at], im: self.im[at], index: self.index[at] })
+        Some(PendingPixel { re: self.re[offset], im: self.im[offset], index: self.index[offset] })
     }
 
-    /// Makes a pixel ready that was given back, or some of the next ones. Returns false if there are none.
+    /// Refills the buffer with one requeued pixel, or else with the next chunk. Returns false if no pixels remain.
     #[inline(always)]
-    pub(super) fn refill<P: Paint>(&mut self, paint: &mut P, cancel: &Cancel) -> Result<bool, Cancelled> {
-        if let Some(pixel) = self.given_back.pop() {
+    pub(super) fn refill<P: Painter>(&mut self, painter: &mut P, cancel: &CancelFlag) -> Result<bool, Cancelled> {
+        if let Some(pixel) = self.requeued_pixels.pop() {
             self.re[0] = pixel.re;
             self.index[0] = pixel.index;
             self.im[0] = pixel.im;
@@ -122,48 +121,49 @@ impl<'a> Feed<'a> {
         if cancel.is_set() {
             return Err(Cancelled);
         }
-        let is_left = self.row < self.rect.height;
-        if is_left {
-            self.take_chunk(paint, cancel)?;
+        let has_more = self.row < self.rect.height;
+        if has_more {
+            self.load_chunk(painter, cancel)?;
         }
-        Ok(is_left)
+        Ok(has_more)
     }
 
-    /// Looks at the next pixels of the current row.
+    /// Classifies the next chunk of the current row, and buffers the pixels that need the main loop.
     #[inline(always)]
-    fn take_chunk<P: Paint>(&mut self, paint: &mut P, cancel: &Cancel) -> Result<(), Cancelled> {
-        let length = (self.rect.width - self.column).min(CHUNK as u32) as usize;
-        let left = self.rect.left + self.column;
-        let first = u64::from(self.row) * u64::from(self.rect.width) + u64::from(self.column);
+    fn load_chunk<P: Painter>(&mut self, painter: &mut P, cancel: &CancelFlag) -> Result<(), Cancelled> {
+        let len = (self.rect.width - self.column).min(CHUNK_LEN as u32) as usize;
+        let first_column = self.rect.left + self.column;
+        let first_index = u64::from(self.row) * u64::from(self.rect.width) + u64::from(self.column);
         let grid = *self.grid;
         let row = self.rect.top + self.row;
-        let periods = self.periods(length);
-        let mut kinds = [NORMAL; CHUNK];
-        let mut any = NORMAL;
-        for (i, ((re, im), kind)) in self.re.iter_mut().zip(&mut self.im).zip(&mut kinds).enumerate().take(length) {
-            (*re, *im) = grid.point(left + i as u32, row);
-            *kind = (u64::from(never_escapes(*re, *im)) * INSIDE) | (u64::from(is_on_rim(*re, *im)) * RIM);
-            any |= *kind;
+        let periods = self.neighbor_periods(len);
+        let mut classes = [NORMAL; CHUNK_LEN];
+        let mut combined_classes = NORMAL;
+        for (i, ((re, im), class)) in self.re.iter_mut().zip(&mut self.im).zip(&mut classes).enumerate().take(len) {
+            (*re, *im) = grid.point(first_column + i as u32, row);
+            *class = (u64::from(never_escapes(*re, *im)) * INTERIOR)
+                | (u64::from(is_near_bailout_circle(*re, *im)) * NEAR_BAILOUT);
+            combined_classes |= *class;
         }
-        for (index, i) in self.index.iter_mut().zip(first..) {
+        for (index, i) in self.index.iter_mut().zip(first_index..) {
             *index = f64::from_bits(i);
         }
         self.start = 0;
-        self.end = length;
-        if any != NORMAL || periods.is_some() {
-            let periods = periods.unwrap_or([0; CHUNK]);
+        self.end = len;
+        if combined_classes != NORMAL || periods.is_some() {
+            let periods = periods.unwrap_or([0; CHUNK_LEN]);
             self.end = 0;
-            for (i, (&kind, &period)) in kinds.iter().zip(&periods).enumerate().take(length) {
+            for (i, (&class, &period)) in classes.iter().zip(&periods).enumerate().take(len) {
                 let re = self.re[i];
                 let im = self.im[i];
                 let index = self.index[i];
-                if kind & INSIDE != 0 {
-                    paint.inside(index.to_bits());
-                } else if kind != NORMAL {
-                    paint_rim((re, im), index.to_bits(), self.limit, paint, cancel)?;
+                if class & INTERIOR != 0 {
+                    painter.paint_interior(index.to_bits());
+                } else if class != NORMAL {
+                    paint_near_bailout((re, im), index.to_bits(), self.max_iterations, painter, cancel)?;
                 } else if period > 0 {
-                    self.inside[self.column as usize + i] = period;
-                    self.suspects.push((Pixel { re, im, index }, period));
+                    self.column_periods[self.column as usize + i] = period;
+                    self.interior_candidates.push((PendingPixel { re, im, index }, period));
                 } else {
                     self.re[self.end] = re;
                     self.im[self.end] = im;
@@ -172,7 +172,7 @@ impl<'a> Feed<'a> {
                 }
             }
         }
-        self.column += length as u32;
+        self.column += len as u32;
         if self.column == self.rect.width {
             self.row += 1;
             self.column = 0;
@@ -180,41 +180,43 @@ impl<'a> Feed<'a> {
         Ok(())
     }
 
-    /// Returns, for each of the next pixels of the current row, the period of a pixel next to it that is inside; 0 if there
-    /// is none.
+    /// Returns, for each of the next `len` pixels, the largest period recorded for its own or an adjacent column.
+    /// Returns `None` if all of them would be 0.
     #[inline(always)]
-    fn periods(&self, length: usize) -> Option<[u32; CHUNK]> {
-        let first = self.column as usize;
-        let around = self.inside.get(first.saturating_sub(1)..(first + length + 1).min(self.inside.len()))?;
-        if around.iter().fold(0, |any, period| any | period) == 0 {
+    fn neighbor_periods(&self, len: usize) -> Option<[u32; CHUNK_LEN]> {
+        let first_column = self.column as usize;
+        let nearby_periods = self
+            .column_periods
+            .get(first_column.saturating_sub(1)..(first_column + len + 1).min(self.column_periods.len()))?;
+        if nearby_periods.iter().fold(0, |combined, period| combined | period) == 0 {
             return None;
         }
-        let mut periods = [0; CHUNK];
-        for (i, period) in periods.iter_mut().enumerate().take(length) {
-            let column = first + i;
-            let left = column.checked_sub(1).map_or(0, |left| self.inside[left]);
-            let right = self.inside.get(column + 1).copied().unwrap_or(0);
-            *period = self.inside[column].max(left).max(right);
+        let mut periods = [0; CHUNK_LEN];
+        for (i, period) in periods.iter_mut().enumerate().take(len) {
+            let column = first_column + i;
+            let left = column.checked_sub(1).map_or(0, |left| self.column_periods[left]);
+            let right = self.column_periods.get(column + 1).copied().unwrap_or(0);
+            *period = self.column_periods[column].max(left).max(right);
         }
         Some(periods)
     }
 }
 
-/// Computes and paints a pixel on the rim.
+/// Computes and paints a pixel near the bailout circle, which needs an escape check after every iteration.
 #[inline(always)]
-fn paint_rim<P: Paint>(
+fn paint_near_bailout<P: Painter>(
     (re, im): (f64, f64),
     index: u64,
-    limit: u32,
-    paint: &mut P,
-    cancel: &Cancel,
+    max_iterations: u32,
+    painter: &mut P,
+    cancel: &CancelFlag,
 ) -> Result<(), Cancelled> {
-    let escape = reference::escape(re, im, limit, cancel)?;
-    paint.batch(Batch {
-        index: &[index],
-        count: &[escape.count],
-        steps: &[f64::from(escape.steps)],
-        magnitude: &[escape.magnitude],
+    let result = scalar::iterate_point(re, im, max_iterations, cancel)?;
+    painter.paint_batch(PixelBatch {
+        indices: &[index],
+        counts: &[result.count],
+        total_iterations: &[f64::from(result.total_iterations)],
+        magnitudes_squared: &[result.magnitude_squared],
     });
     Ok(())
 }

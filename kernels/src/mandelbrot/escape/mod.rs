@@ -1,21 +1,33 @@
-//! Escape times of z <- z² + c, the same to the bit on every machine.
+//! The `f64` escape-time loop for z <- z² + c, with bit-identical results on every machine.
 //!
-//! The count of c is the first n < N with fma(x, x, y·y) > 4, starting from z = 0 and tested before each step, or N.
-//! A step is (x, y) <- (fma(x, x, fma(-y, y, re)), fma(x + x, y, im)). After its escape a point goes on, uncounted,
-//! until |z|² > 2^16 or for 8 steps, so that colours can be continuous. The module `reference` is that text as code.
+//! # Definition
 //!
-//! `engine`, `finish`, `trap` and `early` are the vector algorithm, written once and compiled for each instruction set
-//! with the operations of `portable`, `avx2`, `avx512` or `neon`. The environment variable `TITAN_SIMD` (one of those names;
-//! read once) forces a set.
+//! Starting from z = (x, y) = 0, one iteration is `(x, y) <- (fma(x, x, fma(-y, y, re)), fma(x + x, y, im))`. A point's
+//! iteration count is the number of iterations until `fma(x, x, y * y) > 4`, capped at the iteration limit. For smooth
+//! coloring, an escaped point then runs up to 8 extra iterations, until |z|² > 2^16. These do not add to its count. The
+//! `scalar` module implements this definition directly.
+//!
+//! # SIMD implementation
+//!
+//! The SIMD algorithm is written once, as macros:
+//!
+//! - `main_loop` iterates pixels in blocks and refills the lanes that finish.
+//! - `exact_count` finds the iteration within a block at which a pixel escaped.
+//! - `interior` proves that a pixel never escapes, long before it reaches the limit.
+//! - `early_escape` filters out pixels that escape within the first few iterations.
+//!
+//! `portable`, `avx2`, `avx512` and `neon` each expand the macros and define the same set of vector operations for
+//! them. `feed` supplies the pixels. To force an instruction set, set `TITAN_SIMD` to its name. The variable is read
+//! only once.
 
 #[macro_use]
-mod engine;
+mod main_loop;
 #[macro_use]
-mod finish;
+mod exact_count;
 #[macro_use]
-mod trap;
+mod interior;
 #[macro_use]
-mod early;
+mod early_escape;
 #[cfg(target_arch = "x86_64")]
 mod avx2;
 #[cfg(target_arch = "x86_64")]
@@ -24,124 +36,129 @@ mod feed;
 #[cfg(target_arch = "aarch64")]
 mod neon;
 mod portable;
-pub(crate) mod reference;
+pub(crate) mod scalar;
 #[cfg(test)]
 mod tests;
 
 pub use crate::kernel::Cancelled;
 pub use crate::simd::Simd;
 
-use super::deep::{Deep, Group};
-use super::grid::{Grid, Rect};
-use crate::Cancel;
-use feed::Feed;
+use super::deep::{DeepPixelGroup, PerturbationReference};
+use super::grid::{Rect, SampleGrid};
+use crate::CancelFlag;
+use feed::PixelFeed;
 
-/// The nearest integer, for numbers from 0 to 2^51: adding 2^52 leaves it in the low bits. Faster than `as`, which
-/// has to think of every other number.
-#[inline(always)]
-pub(super) fn integer(value: f64) -> u64 {
-    (value + TWO_TO_52).to_bits() ^ TWO_TO_52.to_bits()
-}
-
-/// 2^52: its successors among the numbers are 1 apart.
-pub(super) const TWO_TO_52: f64 = 4_503_599_627_370_496.0;
-
-/// |z|² beyond which a point has escaped.
-pub(super) const ESCAPE: f64 = 4.0;
-
-/// |z|² beyond which colours stop following an escaped point.
-pub(super) const SMOOTH_ESCAPE: f64 = 65536.0;
-
-/// The most steps that are made after an escape for colours.
-pub(super) const SMOOTH_STEPS: u32 = 8;
-
-/// Points that are finished; all slices have the same length.
-#[derive(Debug, Clone, Copy)]
-pub struct Batch<'a> {
-    /// Number of the pixel within its rectangle, row by row.
-    pub index: &'a [u64],
-    /// Steps until the escape; the limit if there was none.
-    pub count: &'a [u32],
-    /// All steps made, those for colours included.
-    pub steps: &'a [f64],
-    /// |z|² at the end; without meaning for points that didn't escape.
-    pub magnitude: &'a [f64],
-}
-
-/// Takes finished points, in any order and each exactly once.
+/// Rounds a value between 0 and 2^51 to the nearest integer.
 ///
-/// Implementations are `#[inline(always)]`, so that they are compiled for the instruction set that calls them.
-pub trait Paint {
-    /// True if steps and |z|² beyond the escape are looked at. Without them there is less to compute.
+/// Adding 2^52 leaves the integer in the low bits of the mantissa. This is faster than an `as` cast, which must also
+/// handle NaN and out-of-range values.
+#[inline(always)]
+pub(super) fn round_to_u64(value: f64) -> u64 {
+    (value + TWO_POW_52).to_bits() ^ TWO_POW_52.to_bits()
+}
+
+/// 2^52, the smallest `f64` whose unit in the last place is 1.
+pub(super) const TWO_POW_52: f64 = 4_503_599_627_370_496.0;
+
+/// A point has escaped once |z|² exceeds this value.
+pub(super) const BAILOUT_SQUARED: f64 = 4.0;
+
+/// The extra iterations for smooth coloring stop once |z|² exceeds this value.
+pub(super) const SMOOTH_BAILOUT_SQUARED: f64 = 65536.0;
+
+/// Maximum number of extra iterations for smooth coloring after a point has escaped.
+pub(super) const MAX_SMOOTHING_ITERATIONS: u32 = 8;
+
+/// The results of a batch of finished pixels. All slices have the same length.
+#[derive(Debug, Clone, Copy)]
+pub struct PixelBatch<'a> {
+    /// Row-major index of each pixel within its rectangle.
+    pub indices: &'a [u64],
+    /// Number of iterations until each pixel escaped, or the iteration limit if it did not escape.
+    pub counts: &'a [u32],
+    /// The count plus the extra iterations for smooth coloring.
+    pub total_iterations: &'a [f64],
+    /// |z|² after the last iteration. Unspecified for pixels that did not escape.
+    pub magnitudes_squared: &'a [f64],
+}
+
+/// Receives finished pixels. Each pixel is passed exactly once, in no particular order.
+///
+/// Implementations should be `#[inline(always)]`, so that they are compiled with the caller's target features.
+pub trait Painter {
+    /// Whether the painter reads [`PixelBatch::total_iterations`] and [`PixelBatch::magnitudes_squared`]. If not, the
+    /// extra iterations for smooth coloring are skipped.
     const NEEDS_MAGNITUDE: bool;
 
-    /// Takes points that are finished.
-    fn batch(&mut self, batch: Batch<'_>);
+    /// Paints a batch of finished pixels.
+    fn paint_batch(&mut self, batch: PixelBatch<'_>);
 
-    /// Takes the number of a point that never escapes.
-    fn inside(&mut self, index: u64);
+    /// Paints the pixel at `index`, which never escapes.
+    fn paint_interior(&mut self, index: u64);
 }
 
-/// Calls a function of an instruction set, or of the fastest that this CPU has.
-macro_rules! with_set {
+/// Calls `$function` in the module for `$simd`. Falls back to the fastest available instruction set if the CPU does not
+/// support `$simd`.
+macro_rules! dispatch {
     ($simd:expr, $function:ident($($argument:expr),*)) => {
-        match $simd.supported() {
+        match $simd.or_fallback() {
             Simd::Portable => portable::$function($($argument),*),
             #[cfg(target_arch = "aarch64")]
-            #[expect(unsafe_code, reason = "a function for certain CPUs is called after asking the CPU")]
-            // SAFETY: every aarch64 CPU has these instructions.
+            #[expect(unsafe_code, reason = "calls a `target_feature` function")]
+            // SAFETY: every aarch64 CPU supports NEON.
             Simd::Neon => unsafe { neon::$function($($argument),*) },
             #[cfg(not(target_arch = "aarch64"))]
-            Simd::Neon => unreachable!("`supported` never answers with another architecture's set"),
+            Simd::Neon => unreachable!("`or_fallback` returns NEON only on aarch64"),
             #[cfg(target_arch = "x86_64")]
-            #[expect(unsafe_code, reason = "a function for certain CPUs is called after asking the CPU")]
-            // SAFETY: `supported` has found these instructions on this CPU.
+            #[expect(unsafe_code, reason = "calls a `target_feature` function")]
+            // SAFETY: `or_fallback` returns only instruction sets that the CPU supports.
             Simd::Avx2 => unsafe { avx2::$function($($argument),*) },
             #[cfg(target_arch = "x86_64")]
-            #[expect(unsafe_code, reason = "a function for certain CPUs is called after asking the CPU")]
-            // SAFETY: `supported` has found these instructions on this CPU.
+            #[expect(unsafe_code, reason = "calls a `target_feature` function")]
+            // SAFETY: `or_fallback` returns only instruction sets that the CPU supports.
             Simd::Avx512 => unsafe { avx512::$function($($argument),*) },
             #[cfg(not(target_arch = "x86_64"))]
-            Simd::Avx2 | Simd::Avx512 => unreachable!("`supported` never answers with another architecture's set"),
+            Simd::Avx2 | Simd::Avx512 => unreachable!("`or_fallback` returns AVX only on x86-64"),
         }
     };
 }
 
-/// Computes every pixel of the rectangle; looks at `cancel` every few milliseconds.
+/// Computes every pixel of `rect` and passes the results to `painter`. Checks `cancel` every few milliseconds.
 ///
 /// # Errors
-/// `cancel` was set; some pixels have not been painted.
-pub fn compute<P: Paint>(
+/// Returns [`Cancelled`] if `cancel` is set, in which case some pixels have not been painted.
+pub fn compute<P: Painter>(
     simd: Simd,
-    grid: &Grid,
+    grid: &SampleGrid,
     rect: Rect,
-    limit: u32,
-    paint: &mut P,
-    cancel: &Cancel,
+    max_iterations: u32,
+    painter: &mut P,
+    cancel: &CancelFlag,
 ) -> Result<(), Cancelled> {
-    let feed = Feed::new(grid, rect, limit);
-    with_set!(simd, run(feed, limit, paint, cancel))
+    let feed = PixelFeed::new(grid, rect, max_iterations);
+    dispatch!(simd, run(feed, max_iterations, painter, cancel))
 }
 
-/// Returns the number of pixels that an instruction set iterates together by perturbation.
+/// Returns the number of pixels that the perturbation loop of `simd` iterates together.
 pub(super) fn deep_group_width(simd: Simd) -> usize {
-    with_set!(simd, deep_group_width())
+    dispatch!(simd, deep_group_width())
 }
 
-/// Iterates a group by perturbation until at most half of its pixels are left.
+/// Iterates a group by perturbation until at most half of its pixels are unfinished.
 pub(super) fn iterate_deep_group(
     simd: Simd,
-    deep: &Deep,
-    group: &mut Group,
-    limit: u32,
-    cancel: &Cancel,
+    reference: &PerturbationReference,
+    group: &mut DeepPixelGroup,
+    max_iterations: u32,
+    cancel: &CancelFlag,
 ) -> Result<(), Cancelled> {
-    with_set!(simd, iterate_deep_group(deep, group, limit, cancel))
+    dispatch!(simd, iterate_deep_group(reference, group, max_iterations, cancel))
 }
 
-/// Makes steps of z <- z² + c without any test, on independent vectors: the iteration alone, as fast as the CPU can do
-/// it. Returns the number of steps that were made (points times steps); at least one step is made.
-pub fn bare_iterations(simd: Simd, steps: u32) -> u64 {
-    let steps = steps.max(1);
-    with_set!(simd, bare(steps))
+/// Runs z <- z² + c on independent vectors without escape checks, to measure the CPU's peak iteration rate.
+///
+/// Runs at least one iteration. Returns the total number of iterations over all lanes.
+pub fn run_bare_iterations(simd: Simd, iterations: u32) -> u64 {
+    let iterations = iterations.max(1);
+    dispatch!(simd, run_bare_iterations(iterations))
 }

@@ -1,4 +1,4 @@
-//! NEON, which every aarch64 CPU has: two points a vector.
+//! Vector operations for NEON, with two `f64` lanes. Every aarch64 CPU supports NEON.
 
 use std::arch::aarch64::{
     float64x2_t, uint64x2_t, vaddq_f64, vandq_u64, vbslq_f64, vceqq_f64, vcleq_f64, vcltq_f64, vcombine_u64,
@@ -6,18 +6,19 @@ use std::arch::aarch64::{
     vmulq_f64, vst1q_f64, vsubq_f64,
 };
 
-engine!(#[target_feature(enable = "neon")]);
-finish!(#[target_feature(enable = "neon")]);
-trap!(#[target_feature(enable = "neon")]);
-early!(#[target_feature(enable = "neon")]);
-lanes!(4, #[target_feature(enable = "neon")]);
-iterate!(#[target_feature(enable = "neon")]);
+define_main_loop!(#[target_feature(enable = "neon")]);
+define_exact_count!(#[target_feature(enable = "neon")]);
+define_interior_detection!(#[target_feature(enable = "neon")]);
+define_early_escape_filter!(#[target_feature(enable = "neon")]);
+define_perturbation_loop!(4, #[target_feature(enable = "neon")]);
+define_iterate!(#[target_feature(enable = "neon")]);
 
-/// Points of a vector.
+/// Number of `f64` lanes in a vector.
 const LANES: usize = 2;
 
-/// Vectors of a group: enough to hide the latency of a step, and x, y and c of all of them fit into the 32 registers.
-const GROUP: usize = 6;
+/// Number of vectors in a group. This is enough to hide the latency of an iteration, while x, y and c of all vectors
+/// still fit in the 32 registers.
+const GROUP_VECTORS: usize = 6;
 
 type Vector = float64x2_t;
 type Mask = uint64x2_t;
@@ -46,103 +47,104 @@ fn multiply(a: Vector, b: Vector) -> Vector {
     vmulq_f64(a, b)
 }
 
-/// a·b + c, rounded once.
+/// Returns a·b + c with a single rounding (FMA).
 #[inline]
 #[target_feature(enable = "neon")]
 fn multiply_add(a: Vector, b: Vector, c: Vector) -> Vector {
     vfmaq_f64(c, a, b)
 }
 
-/// c − a·b, rounded once.
+/// Returns c − a·b with a single rounding (FMA).
 #[inline]
 #[target_feature(enable = "neon")]
 fn subtract_product(c: Vector, a: Vector, b: Vector) -> Vector {
     vfmsq_f64(c, a, b)
 }
 
-/// The smaller one; b if one of them is NaN.
+/// Returns the minimum in each lane, or `b` if either value is NaN.
 #[inline]
 #[target_feature(enable = "neon")]
-fn smaller(a: Vector, b: Vector) -> Vector {
+fn min(a: Vector, b: Vector) -> Vector {
     vbslq_f64(vcltq_f64(a, b), a, b)
 }
 
-/// The smallest of a vector's numbers.
+/// Returns the minimum over all lanes.
 #[inline]
 #[target_feature(enable = "neon")]
-fn smallest_of(a: Vector) -> f64 {
+fn reduce_min(a: Vector) -> f64 {
     vminvq_f64(a)
 }
 
 #[inline]
 #[target_feature(enable = "neon")]
-fn equal(a: Vector, b: Vector) -> Mask {
+fn cmp_eq(a: Vector, b: Vector) -> Mask {
     vceqq_f64(a, b)
 }
 
-/// a <= b; false for NaN.
+/// Compares `a <= b` in each lane. A lane with NaN compares false.
 #[inline]
 #[target_feature(enable = "neon")]
-fn at_most(a: Vector, b: Vector) -> Mask {
+fn cmp_le(a: Vector, b: Vector) -> Mask {
     vcleq_f64(a, b)
 }
 
-/// Returns the lanes beyond `most` as bits; NaN counts as beyond.
+/// Returns a bitmask of the lanes that are greater than `threshold` or NaN.
 #[inline]
 #[target_feature(enable = "neon")]
-fn bits_beyond(a: Vector, most: f64) -> u64 {
-    bits(at_most(a, splat(most))) ^ EVERY_LANE
+fn bitmask_gt(a: Vector, threshold: f64) -> u64 {
+    to_bitmask(cmp_le(a, splat(threshold))) ^ ALL_LANES
 }
 
 #[inline]
 #[target_feature(enable = "neon")]
-fn both(a: Mask, b: Mask) -> Mask {
+fn mask_and(a: Mask, b: Mask) -> Mask {
     vandq_u64(a, b)
 }
 
-/// The mask's lanes as bits.
+/// Converts a mask to an integer with one bit per lane.
 #[inline]
 #[target_feature(enable = "neon")]
-fn bits(mask: Mask) -> u64 {
+fn to_bitmask(mask: Mask) -> u64 {
     vgetq_lane_u64::<0>(mask) & 1 | vgetq_lane_u64::<1>(mask) & 2
 }
 
-/// Returns the mask of the lanes that `bits` names.
+/// Converts an integer with one bit per lane to a mask.
 #[inline]
 #[target_feature(enable = "neon")]
-fn mask_of(bits: u64) -> Mask {
-    let lane = |number: u64| vcreate_u64((bits >> number & 1).wrapping_neg());
+fn from_bitmask(bitmask: u64) -> Mask {
+    let lane = |index: u64| vcreate_u64((bitmask >> index & 1).wrapping_neg());
     vcombine_u64(lane(0), lane(1))
 }
 
-/// `yes` in the mask's lanes, `no` in the others.
+/// Takes each lane from `if_true` where `mask` is set, and from `if_false` elsewhere.
 #[inline]
 #[target_feature(enable = "neon")]
-fn select(mask: Mask, yes: Vector, no: Vector) -> Vector {
-    vbslq_f64(mask, yes, no)
+fn select(mask: Mask, if_true: Vector, if_false: Vector) -> Vector {
+    vbslq_f64(mask, if_true, if_false)
 }
 
-/// Puts the lanes that `lanes` names first. The lanes after them have no meaning.
+/// Moves the lanes selected by the bitmask `lanes` to the front. The remaining lanes are unspecified.
 #[inline]
 #[target_feature(enable = "neon")]
-fn packed(lanes: u64, vector: Vector) -> Vector {
-    // Only the second lane alone has to change its place.
+fn compress(lanes: u64, vector: Vector) -> Vector {
+    // A swap is needed only if lane 1 is selected and lane 0 is not.
     select(vdupq_n_u64(u64::from(lanes == 2).wrapping_neg()), vextq_f64::<1>(vector, vector), vector)
 }
 
-/// Puts the first lanes where `lanes` names some. The other lanes have no meaning.
+/// Moves the leading lanes to the positions selected by the bitmask `lanes`. The other lanes are unspecified.
 #[inline]
 #[target_feature(enable = "neon")]
-fn spread(lanes: u64, vector: Vector) -> Vector {
-    packed(lanes, vector)
+fn expand(lanes: u64, vector: Vector) -> Vector {
+    // With two lanes, expanding and compressing are the same permutation.
+    compress(lanes, vector)
 }
 
 #[inline]
 #[target_feature(enable = "neon")]
-fn load(from: &[f64], at: usize) -> Vector {
-    let lanes = &from[at..at + LANES];
+fn load(src: &[f64], offset: usize) -> Vector {
+    let lanes = &src[offset..offset + LANES];
     #[expect(unsafe_code, reason = "a vector load takes a pointer")]
-    // SAFETY: the slice has a vector's length.
+    // SAFETY: `lanes` has exactly `LANES` elements.
     unsafe {
         vld1q_f64(lanes.as_ptr())
     }
@@ -150,18 +152,18 @@ fn load(from: &[f64], at: usize) -> Vector {
 
 #[inline]
 #[target_feature(enable = "neon")]
-fn store(vector: Vector, to: &mut [f64], at: usize) {
-    let lanes = &mut to[at..at + LANES];
+fn store(vector: Vector, dst: &mut [f64], offset: usize) {
+    let lanes = &mut dst[offset..offset + LANES];
     #[expect(unsafe_code, reason = "a vector store takes a pointer")]
-    // SAFETY: the slice has a vector's length.
+    // SAFETY: `lanes` has exactly `LANES` elements.
     unsafe {
         vst1q_f64(lanes.as_mut_ptr(), vector);
     }
 }
 
-/// Does the same as `select`.
+/// Identical to `select`. Only AVX2 needs a separate implementation.
 #[inline]
 #[target_feature(enable = "neon")]
-fn merge(mask: Mask, yes: Vector, no: Vector) -> Vector {
-    select(mask, yes, no)
+fn bitwise_select(mask: Mask, if_true: Vector, if_false: Vector) -> Vector {
+    select(mask, if_true, if_false)
 }

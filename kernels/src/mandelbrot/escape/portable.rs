@@ -1,17 +1,19 @@
-//! Plain Rust: vectors are arrays. The path for x86-64 CPUs without FMA, and for architectures without a path of their own.
+//! Portable vector operations, implemented with arrays.
+//!
+//! They are the fallback for x86-64 CPUs without FMA and for architectures that have no SIMD implementation.
 
-engine!();
-finish!();
-trap!();
-early!();
-iterate!();
-lanes!(2,);
+define_main_loop!();
+define_exact_count!();
+define_interior_detection!();
+define_early_escape_filter!();
+define_iterate!();
+define_perturbation_loop!(2,);
 
-/// Points of a vector.
+/// Number of `f64` lanes in a vector.
 const LANES: usize = 4;
 
-/// Vectors of a group.
-const GROUP: usize = 2;
+/// Number of vectors in a group.
+const GROUP_VECTORS: usize = 2;
 
 type Vector = [f64; LANES];
 type Mask = [bool; LANES];
@@ -36,99 +38,99 @@ fn multiply(a: Vector, b: Vector) -> Vector {
     std::array::from_fn(|lane| a[lane] * b[lane])
 }
 
-/// a·b + c, rounded once.
+/// Returns a·b + c with a single rounding (FMA).
 #[inline(always)]
 fn multiply_add(a: Vector, b: Vector, c: Vector) -> Vector {
     std::array::from_fn(|lane| a[lane].mul_add(b[lane], c[lane]))
 }
 
-/// c − a·b, rounded once.
+/// Returns c − a·b with a single rounding (FMA).
 #[inline(always)]
 fn subtract_product(c: Vector, a: Vector, b: Vector) -> Vector {
     std::array::from_fn(|lane| (-a[lane]).mul_add(b[lane], c[lane]))
 }
 
 #[inline(always)]
-fn smaller(a: Vector, b: Vector) -> Vector {
+fn min(a: Vector, b: Vector) -> Vector {
     std::array::from_fn(|lane| if a[lane] < b[lane] { a[lane] } else { b[lane] })
 }
 
-/// The smallest of a vector's numbers.
+/// Returns the minimum over all lanes.
 #[inline(always)]
-fn smallest_of(a: Vector) -> f64 {
-    a.into_iter().fold(a[0], |least, value| if value < least { value } else { least })
+fn reduce_min(a: Vector) -> f64 {
+    a.into_iter().fold(a[0], |acc, value| if value < acc { value } else { acc })
 }
 
 #[inline(always)]
-fn equal(a: Vector, b: Vector) -> Mask {
+fn cmp_eq(a: Vector, b: Vector) -> Mask {
     std::array::from_fn(|lane| a[lane] == b[lane])
 }
 
-/// a <= b; false for NaN.
+/// Compares `a <= b` in each lane. A lane with NaN compares false.
 #[inline(always)]
-fn at_most(a: Vector, b: Vector) -> Mask {
+fn cmp_le(a: Vector, b: Vector) -> Mask {
     std::array::from_fn(|lane| a[lane] <= b[lane])
 }
 
-/// Returns the lanes beyond `most` as bits; NaN counts as beyond.
+/// Returns a bitmask of the lanes that are greater than `threshold` or NaN.
 #[inline(always)]
-fn bits_beyond(a: Vector, most: f64) -> u64 {
-    bits(at_most(a, splat(most)).map(|lane| !lane))
+fn bitmask_gt(a: Vector, threshold: f64) -> u64 {
+    to_bitmask(cmp_le(a, splat(threshold)).map(|lane| !lane))
 }
 
 #[inline(always)]
-fn both(a: Mask, b: Mask) -> Mask {
+fn mask_and(a: Mask, b: Mask) -> Mask {
     std::array::from_fn(|lane| a[lane] & b[lane])
 }
 
-/// The mask's lanes as bits.
+/// Converts a mask to an integer with one bit per lane.
 #[inline(always)]
-fn bits(mask: Mask) -> u64 {
-    mask.iter().rev().fold(0, |bits, &lane| bits << 1 | u64::from(lane))
+fn to_bitmask(mask: Mask) -> u64 {
+    mask.iter().rev().fold(0, |bitmask, &lane| bitmask << 1 | u64::from(lane))
 }
 
-/// Returns the mask of the lanes that `bits` names.
+/// Converts an integer with one bit per lane to a mask.
 #[inline(always)]
-fn mask_of(bits: u64) -> Mask {
-    std::array::from_fn(|lane| bits >> lane & 1 == 1)
+fn from_bitmask(bitmask: u64) -> Mask {
+    std::array::from_fn(|lane| bitmask >> lane & 1 == 1)
 }
 
-/// `yes` in the mask's lanes, `no` in the others.
+/// Takes each lane from `if_true` where `mask` is set, and from `if_false` elsewhere.
 #[inline(always)]
-fn select(mask: Mask, yes: Vector, no: Vector) -> Vector {
-    std::array::from_fn(|lane| if mask[lane] { yes[lane] } else { no[lane] })
+fn select(mask: Mask, if_true: Vector, if_false: Vector) -> Vector {
+    std::array::from_fn(|lane| if mask[lane] { if_true[lane] } else { if_false[lane] })
 }
 
-/// Puts the lanes that `lanes` names first. The lanes after them have no meaning.
+/// Moves the lanes selected by the bitmask `lanes` to the front. The remaining lanes are unspecified.
 #[inline(always)]
-fn packed(lanes: u64, vector: Vector) -> Vector {
-    let mut packed = vector;
-    let mut chosen = 0;
+fn compress(lanes: u64, vector: Vector) -> Vector {
+    let mut result = vector;
+    let mut packed_lane = 0;
     for (lane, value) in vector.into_iter().enumerate() {
-        packed[chosen] = value;
-        chosen += (lanes >> lane & 1) as usize;
+        result[packed_lane] = value;
+        packed_lane += (lanes >> lane & 1) as usize;
     }
-    packed
+    result
 }
 
-/// Puts the first lanes where `lanes` names some. The other lanes have no meaning.
+/// Moves the leading lanes to the positions selected by the bitmask `lanes`. The other lanes are unspecified.
 #[inline(always)]
-fn spread(lanes: u64, vector: Vector) -> Vector {
+fn expand(lanes: u64, vector: Vector) -> Vector {
     std::array::from_fn(|lane| vector[(lanes & ((1 << lane) - 1)).count_ones() as usize])
 }
 
 #[inline(always)]
-fn load(from: &[f64], at: usize) -> Vector {
-    std::array::from_fn(|lane| from[at + lane])
+fn load(src: &[f64], offset: usize) -> Vector {
+    std::array::from_fn(|lane| src[offset + lane])
 }
 
 #[inline(always)]
-fn store(vector: Vector, to: &mut [f64], at: usize) {
-    to[at..at + LANES].copy_from_slice(&vector);
+fn store(vector: Vector, dst: &mut [f64], offset: usize) {
+    dst[offset..offset + LANES].copy_from_slice(&vector);
 }
 
-/// Does the same as `select`.
+/// Identical to `select`. Only AVX2 needs a separate implementation.
 #[inline(always)]
-fn merge(mask: Mask, yes: Vector, no: Vector) -> Vector {
-    select(mask, yes, no)
+fn bitwise_select(mask: Mask, if_true: Vector, if_false: Vector) -> Vector {
+    select(mask, if_true, if_false)
 }

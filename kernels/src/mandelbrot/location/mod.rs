@@ -1,92 +1,93 @@
-//! Location files: those of other programs, and the parameters that Titan stores in `.kfr` files and PNG images.
+//! Parses location files: those of other fractal renderers, and the parameters that Titan stores in `.kfr` files and
+//! PNG images.
 //!
-//! A location is a set of default option values, so the command line overrides each of them.
+//! A location file provides default option values, so the command line can override each of them.
 
+mod formats;
 mod fractint;
-mod programs;
-pub(super) mod saved;
+pub(super) mod metadata;
 mod settings;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
 
-use crate::picture::Size;
-use crate::typed::refused;
-use crate::{OptionError, Request};
-pub(super) use settings::Settings;
+use crate::option_parser::option_error;
+use crate::raster::Size;
+use crate::{OptionError, PlanRequest};
+pub(super) use settings::FileSettings;
 
 /// Angles below this many degrees are rounding errors.
 const NEGLIGIBLE_DEGREES: f64 = 1e-6;
 
 /// The option values that a location file sets.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Location {
+pub(super) struct LocationFile {
     pub(super) options: BTreeMap<&'static str, String>,
     /// Messages about settings that Titan ignores.
     pub(super) notices: Vec<String>,
 }
 
 /// The visible region, as most programs describe it.
-struct Region {
+struct ViewRegion {
     re: String,
     im: String,
     /// The height in the complex plane is `height / zoom`. The zoom may be beyond the range of f64.
     height: f64,
     zoom: String,
     /// Counterclockwise rotation of the image's content.
-    degrees: f64,
+    rotation_degrees: f64,
     /// True if the imaginary axis points down before the rotation.
     is_mirrored: bool,
 }
 
-impl Location {
-    /// Reads the `--location` file of a request, for an image whose size defaults to `size`.
-    pub(super) fn of(request: &Request, size: Size) -> Result<Self, OptionError> {
+impl LocationFile {
+    /// Parses the `--location` file of a request. `size` is the image size, which determines the aspect ratio.
+    pub(super) fn from_request(request: &PlanRequest, size: Size) -> Result<Self, OptionError> {
         let entry = request.options.get("entry").map(|entry| entry.trim());
         match request.options.get("location") {
-            Some(text) if fractint::is_parameter_file(text) => fractint::read(text, entry, size),
+            Some(text) if fractint::is_parameter_file(text) => fractint::parse(text, entry, size),
             _ if entry.is_some() => {
                 let reason = "this option selects an entry of a Fractint .par file".to_owned();
-                Err(refused("entry", reason, "use it with --location FILE.par"))
+                Err(option_error("entry", reason, "use it with --location FILE.par"))
             }
-            Some(text) => programs::read(text, size),
+            Some(text) => formats::parse(text, size),
             None => Ok(Self::default()),
         }
     }
 
-    /// Converts a region for an image of this size. Returns `None` if its zoom is not a positive number.
-    fn of_region(region: Region, size: Size) -> Option<Self> {
-        let Region { re, im, height, zoom, degrees, is_mirrored } = region;
-        let (digits, exponent) = zoom.split_once(['e', 'E']).unwrap_or((&zoom, "0"));
-        let digits: f64 = digits.parse().ok()?;
+    /// Converts a region to options for an image of this size. Returns `None` if the zoom is not a positive number.
+    fn from_region(region: ViewRegion, size: Size) -> Option<Self> {
+        let ViewRegion { re, im, height, zoom, rotation_degrees, is_mirrored } = region;
+        let (mantissa, exponent) = zoom.split_once(['e', 'E']).unwrap_or((&zoom, "0"));
+        let mantissa: f64 = mantissa.parse().ok()?;
         let exponent: i32 = exponent.parse().ok()?;
-        let width = height * f64::from(size.width) / f64::from(size.height) / digits;
-        // The set is symmetric, so its mirror image is the region on the other side of the real axis.
-        let im = if is_mirrored { negated(&im) } else { im };
+        let width = height * f64::from(size.width) / f64::from(size.height) / mantissa;
+        // The set is symmetric about the real axis, so negating the center's imaginary part mirrors the image.
+        let im = if is_mirrored { negate(&im) } else { im };
         let mut options =
             BTreeMap::from([("center", format!("{re},{im}")), ("width", format!("{width}e{}", -i64::from(exponent)))]);
-        if degrees.abs() >= NEGLIGIBLE_DEGREES {
-            options.insert("rotate", degrees.to_string());
+        if rotation_degrees.abs() >= NEGLIGIBLE_DEGREES {
+            options.insert("rotate", rotation_degrees.to_string());
         }
         (width > 0.0 && width.is_finite()).then_some(Self { options, notices: Vec::new() })
     }
 
-    fn ignore(&mut self, setting: &str) {
+    fn add_distortion_notice(&mut self, setting: &str) {
         self.notices.push(format!("--location: ignoring {setting}, because Titan does not stretch or distort images"));
     }
 }
 
-fn negated(number: &str) -> String {
+fn negate(number: &str) -> String {
     number.strip_prefix('-').map_or_else(|| format!("-{}", number.trim_start_matches('+')), str::to_owned)
 }
 
-fn other_formula(setting: &str) -> OptionError {
+fn unsupported_formula_error(setting: &str) -> OptionError {
     let hint = "Titan renders only the Mandelbrot set, z² + c; to render it at this location, remove the setting from the file";
-    refused("location", format!("unsupported setting: {setting}"), hint)
+    option_error("location", format!("unsupported setting: {setting}"), hint)
 }
 
-fn invalid(name: &str, value: &str) -> OptionError {
+fn invalid_number_error(name: &str, value: &str) -> OptionError {
     let value: String = value.chars().take(60).collect();
-    refused("location", format!("invalid value '{}' for {name}", value.escape_debug()), "expected a number")
+    option_error("location", format!("invalid value '{}' for {name}", value.escape_debug()), "expected a number")
 }

@@ -1,54 +1,55 @@
-//! Films that go into the Mandelbrot set, as a kernel of their own.
+//! The `zoom` kernel, which renders a video that zooms into the Mandelbrot set.
 //!
-//! Neighbouring frames show nearly the same points. So a task is some frames of the same half octave of the zoom: a host computes a *key*
-//! picture, larger than a frame, and cuts all of them from it. A frame that has a task of its own is made in the same way.
+//! Consecutive frames show nearly the same points, so a task covers several frames within one half octave of zoom. The
+//! host renders a single *keyframe*, which is larger than a frame, and crops and scales it to produce each frame. A
+//! task with only one frame works the same way.
 //!
-//! Hosts compress frames losslessly, and the local machine encodes the video. Encoding on hosts needs a keyframe per task, which
-//! makes a 30-second video 1.5 times as large and dependent on each host's ffmpeg.
+//! Hosts compress frames losslessly, and the local machine encodes the video. Encoding on the hosts would need an
+//! I-frame per task, which makes a 30-second video 1.5 times as large. The output would also depend on each host's
+//! ffmpeg.
 //!
-//! # Layout
-//! - this file: the kernel, which turns the `options` into a plan.
-//! - `course`: how wide each frame is, and which frames make a task.
-//! - `film`: parameters; `plan`: what they mean for a batch.
-//! - `spread`: which counts get which colours.
-//! - `frames`: the computation of a task.
-//! - `cut`: makes a frame of a key.
-//! - `sink`: writes frames in their order.
+//! # Modules
+//!
+//! - This module resolves the `options` into the parameters in `video`, and `plan` describes the tasks.
+//! - `schedule` computes the depth of each frame and groups the frames into tasks.
+//! - `auto_ramp` chooses the mapping from iteration counts to colors.
+//! - `renderer` runs a task, and `keyframe` extracts its frames.
+//! - `sink` writes the frames in order.
 
-mod course;
-mod cut;
-mod film;
-mod frames;
+mod auto_ramp;
+mod keyframe;
 mod options;
 mod plan;
+mod renderer;
+mod schedule;
 mod sink;
-mod spread;
+mod video;
 
 use super::deep::Decimal;
 use super::grid::Rotation;
-use super::options::{FORMAT_2, PICTURE};
-use super::params::Params;
-use super::scene::Scene;
-use crate::picture::Size;
-use crate::typed::{given, named, number, refused, unreadable};
-use crate::{Cancel, Compute, ComputeError, Kernel, OptionError, OptionSpec, OutputSpec, Plan, Request};
-use course::{Course, MOST_FRAMES};
-use cut::Matrix;
-use film::{Film, Format, Middle, Wanted};
-use frames::Frames;
-use options::{FILM, FRAMES, OPTIONS, OUTPUTS, SPREAD};
+use super::options::{FORMAT_2, IMAGE_OUTPUT};
+use super::params::ImageParams;
+use super::scene::FractalScene;
+use crate::option_parser::{invalid_value_error, option_error, parse_choice, parse_number, parse_option};
+use crate::raster::Size;
+use crate::{CancelFlag, Compute, ComputeError, Kernel, KernelPlan, OptionError, OptionSpec, OutputSpec, PlanRequest};
+use keyframe::YuvMatrix;
+use options::{FRAMES_OUTPUT, OPTIONS, OUTPUTS, RAMP_OPTION, VIDEO_OUTPUT};
 use plan::VideoPlan;
+use renderer::VideoRenderer;
+use schedule::{MAX_FRAMES, ZoomSchedule};
+use video::{FrameFormat, VideoOutputs, VideoParams, ZoomTarget};
 
 /// Maximum width of the first frame.
-const MAX_FROM: f64 = 1000.0;
-/// Times by which a preview is smaller on each side.
-const PREVIEW: u32 = 8;
-/// Most frames in a second of a preview.
-const PREVIEW_FPS: u32 = 10;
-/// Sum of the limits of all frames in a second of a preview. The higher the limit, the fewer frames.
-const PREVIEW_STEPS: u32 = 600_000;
+const MAX_INITIAL_WIDTH: f64 = 1000.0;
+/// Factor by which a preview's width and height are reduced.
+const PREVIEW_DOWNSCALE: u32 = 8;
+/// Maximum frame rate of a preview.
+const MAX_PREVIEW_FPS: u32 = 10;
+/// Maximum product of a preview's frame rate and iteration limit. A higher limit lowers the frame rate.
+const PREVIEW_ITERATION_BUDGET: u32 = 600_000;
 
-/// The kernel for films.
+/// The kernel that renders zoom videos.
 #[derive(Debug, Clone, Copy)]
 pub struct Zoom;
 
@@ -77,148 +78,170 @@ impl Kernel for Zoom {
         OUTPUTS
     }
 
-    fn plan(&self, request: &Request) -> Result<Box<dyn Plan>, OptionError> {
-        plan(request).map(|plan| Box::new(plan) as _)
+    fn plan(&self, request: &PlanRequest) -> Result<Box<dyn KernelPlan>, OptionError> {
+        plan_video(request).map(|plan| Box::new(plan) as _)
     }
 
-    fn planning(&self) -> &'static str {
+    fn planning_message(&self) -> &'static str {
         "is sampling the zoom path to choose an iteration limit and colors for all frames"
     }
 
     fn load(&self, params: &[u8]) -> Result<Box<dyn Compute>, ComputeError> {
-        Ok(Box::new(Frames::new(Film::decode(params)?)))
+        Ok(Box::new(VideoRenderer::new(VideoParams::decode(params)?)))
     }
 }
 
-/// Reads `--speed`. The aliases `soft` and `even` occur in scripts and stored batches, but are never suggested.
-fn is_smooth(request: &Request) -> Result<bool, OptionError> {
+/// Parses `--speed` and returns true if the zoom eases in and out.
+///
+/// The aliases `soft` and `even` occur in scripts and stored batches, so they are accepted but never suggested.
+fn parse_is_eased(request: &PlanRequest) -> Result<bool, OptionError> {
     match request.options.get("speed").map(String::as_str) {
         Some("soft") => Ok(true),
         Some("even") => Ok(false),
-        _ => Ok(named(request, "speed", &["smooth", "constant"])? == 0),
+        _ => Ok(parse_choice(request, "speed", &["smooth", "constant"])? == 0),
     }
 }
 
-/// Reads the film that a person asked for.
-fn plan(request: &Request) -> Result<VideoPlan, OptionError> {
+/// Validates the request and resolves its options into a plan.
+fn plan_video(request: &PlanRequest) -> Result<VideoPlan, OptionError> {
     let is_preview = request.options.contains_key("preview");
-    // The last frame is a picture, whose options have the same names but for its width.
-    let mut last = Request { outputs: [PICTURE.to_owned()].into(), ..request.clone() };
-    last.options.entry("size".to_owned()).or_insert_with(|| "1280x720".to_owned());
-    last.options.entry("samples".to_owned()).or_insert_with(|| "1".to_owned());
-    last.options.insert("tiles".to_owned(), "1x1".to_owned());
-    if let Some(to) = request.options.get("to") {
-        last.options.insert("width".to_owned(), to.clone());
+    // Resolve the last frame as a still image. The image kernel has the same options, except that `--to` is called
+    // `--width`.
+    let mut last_frame_request = PlanRequest { outputs: [IMAGE_OUTPUT.to_owned()].into(), ..request.clone() };
+    last_frame_request.options.entry("size".to_owned()).or_insert_with(|| "1280x720".to_owned());
+    last_frame_request.options.entry("samples".to_owned()).or_insert_with(|| "1".to_owned());
+    last_frame_request.options.insert("tiles".to_owned(), "1x1".to_owned());
+    if let Some(final_width) = request.options.get("to") {
+        last_frame_request.options.insert("width".to_owned(), final_width.clone());
     }
-    let in_words = |error: OptionError| match error.option.as_str() {
+    let rename_width_option = |error: OptionError| match error.option.as_str() {
         "width" => OptionError { option: "to".to_owned(), ..error },
         _ => error,
     };
-    let Scene { center, width: to, mut params, coloring, notices, mut orbit, .. } =
-        Scene::with_default_view(&last, "flake").map_err(in_words)?;
-    params.mapping = coloring.video_mapping();
-    if params.colours.are_shaded() {
-        let names = super::palettes::NAMES_FOR_FILMS.join(", ");
+    let FractalScene { center, width: final_width, mut params, color_options, notices, mut orbit, .. } =
+        FractalScene::with_default_view(&last_frame_request, "flake").map_err(rename_width_option)?;
+    params.mapping = color_options.video_mapping();
+    if params.palette.is_shaded() {
+        let names = super::palettes::VIDEO_PALETTE_NAMES.join(", ");
         let reason =
             "shaded palettes are not supported in videos: the shading would change from frame to frame".to_owned();
-        return Err(refused("palette", reason, &format!("use one of {names}")));
+        return Err(option_error("palette", reason, &format!("use one of {names}")));
     }
     let Size { width: columns, height: rows } = params.tiling.size;
     if columns % 2 + rows % 2 > 0 {
         let hint = format!("use --size {}x{}", columns.next_multiple_of(2), rows.next_multiple_of(2));
-        return Err(refused("size", "the width and height of a video must be even".to_owned(), &hint));
+        return Err(option_error("size", "the width and height of a video must be even".to_owned(), &hint));
     }
     if is_preview {
-        let small = |pixels: u32| (pixels / PREVIEW).next_multiple_of(2).max(2);
-        params.tiling.size = Size::new(small(columns), small(rows));
+        let downscale = |pixels: u32| (pixels / PREVIEW_DOWNSCALE).next_multiple_of(2).max(2);
+        params.tiling.size = Size::new(downscale(columns), downscale(rows));
     }
     let is_format_2 = request.options.contains_key(FORMAT_2);
-    let default = if is_format_2 { 3.0 } else { width_of_whole_set(&params) }.to_string();
-    let from = request.options.get("from").map_or(default.as_str(), |from| from.trim());
-    let is_wide = |from: f64| (1e-300..=MAX_FROM).contains(&from);
-    number(from).filter(|from| is_wide(*from)).ok_or_else(|| {
-        unreadable("from", from, "expected a number from 1e-300 to 1000; omit the option to start with the whole set")
+    let default_width = if is_format_2 { 3.0 } else { width_to_fit_set(&params) }.to_string();
+    let initial_width =
+        request.options.get("from").map_or(default_width.as_str(), |initial_width| initial_width.trim());
+    let is_in_range = |width: f64| (1e-300..=MAX_INITIAL_WIDTH).contains(&width);
+    parse_number(initial_width).filter(|width| is_in_range(*width)).ok_or_else(|| {
+        invalid_value_error(
+            "from",
+            initial_width,
+            "expected a number from 1e-300 to 1000; omit the option to start with the whole set",
+        )
     })?;
-    let octaves = |to: &str| Decimal::parse(from)?.octaves_above(&Decimal::parse(to)?);
-    let octaves = octaves(&to).filter(|octaves| *octaves > 0.0).ok_or_else(|| {
-        refused(
+    let octaves_to = |final_width: &str| Decimal::parse(initial_width)?.log2_ratio(&Decimal::parse(final_width)?);
+    let octaves = octaves_to(&final_width).filter(|octaves| *octaves > 0.0).ok_or_else(|| {
+        option_error(
             "to",
-            format!("the last frame (width {to}) is not narrower than the first frame (width {from})"),
+            format!(
+                "the last frame (width {final_width}) is not narrower than the first frame (width {initial_width})"
+            ),
             "--to must be smaller than --from, as in --from 3 --to 1e-20",
         )
     })?;
-    let seconds: f64 = given(request, "seconds", number, "expected a number, such as 60")?.unwrap_or(30.0);
-    let fps = given(
+    let seconds: f64 = parse_option(request, "seconds", parse_number, "expected a number, such as 60")?.unwrap_or(30.0);
+    let fps = parse_option(
         request,
         "fps",
-        |text| number(text).filter(|fps| (1..=240).contains(fps)),
+        |text| parse_number(text).filter(|fps| (1..=240).contains(fps)),
         "expected an integer from 1 to 240",
     )?;
-    let most = if is_preview { (PREVIEW_STEPS / params.iterations).clamp(1, PREVIEW_FPS) } else { u32::MAX };
-    let fps = fps.unwrap_or(30).min(most);
-    let frames = seconds * f64::from(fps);
-    if !(1.0..=MOST_FRAMES).contains(&frames) {
+    let max_fps = if is_preview {
+        (PREVIEW_ITERATION_BUDGET / params.max_iterations).clamp(1, MAX_PREVIEW_FPS)
+    } else {
+        u32::MAX
+    };
+    let fps = fps.unwrap_or(30).min(max_fps);
+    let frame_count = seconds * f64::from(fps);
+    if !(1.0..=MAX_FRAMES).contains(&frame_count) {
         let reason = format!(
-            "a duration of {seconds} s gives {frames} frames, but a video must have from 1 to {MOST_FRAMES} frames"
+            "a duration of {seconds} s gives {frame_count} frames, but a video must have from 1 to {MAX_FRAMES} frames"
         );
-        return Err(refused("seconds", reason, "specify the duration in seconds, such as 60"));
+        return Err(option_error("seconds", reason, "specify the duration in seconds, such as 60"));
     }
-    let course = Course { octaves, frames: frames as u32, is_soft: is_smooth(request)? };
-    let middle = Middle { from: from.to_owned(), center };
-    let known = request.options.get(SPREAD).and_then(|ramp| ramp.parse().ok());
-    let matrix = if request.options.contains_key(Request::ENCODED) { Matrix::Bt709 } else { Matrix::Bt601 };
-    let format = match known {
-        _ if is_format_2 => Format::V2,
-        Some(ramp) => Format::V3(ramp, matrix),
+    let schedule = ZoomSchedule { octaves, frame_count: frame_count as u32, is_eased: parse_is_eased(request)? };
+    let target = ZoomTarget { initial_width: initial_width.to_owned(), center };
+    let stored_ramp = request.options.get(RAMP_OPTION).and_then(|ramp| ramp.parse().ok());
+    let matrix =
+        if request.options.contains_key(PlanRequest::ENCODED_OPTION) { YuvMatrix::Bt709 } else { YuvMatrix::Bt601 };
+    let format = match stored_ramp {
+        _ if is_format_2 => FrameFormat::V2,
+        Some(ramp) => FrameFormat::V3(ramp, matrix),
         None => {
-            let end = middle
-                .end(params.tiling.size, octaves)
-                .map_err(|error| refused("to", error.to_string(), "use a width of at least 1e-5000"))?;
-            let extended = end.orbit(orbit.take(), params.orbit_length(params.iterations), &Cancel::default());
-            let orbit = orbit.insert(extended.expect("nobody cancels it"));
-            Format::V3(spread::spread(&end, orbit, &params, octaves), matrix)
+            let final_location = target
+                .final_location(params.tiling.size, octaves)
+                .map_err(|error| option_error("to", error.to_string(), "use a width of at least 1e-5000"))?;
+            let extended_orbit = final_location.compute_orbit(
+                orbit.take(),
+                params.orbit_length(params.max_iterations),
+                &CancelFlag::default(),
+            );
+            let orbit = orbit.insert(extended_orbit.expect("the cancel flag is never set"));
+            FrameFormat::V3(auto_ramp::build_ramp(&final_location, orbit, &params, octaves), matrix)
         }
     };
-    let wanted = Wanted { film: request.outputs.contains(FILM), frames: request.outputs.contains(FRAMES) };
-    Ok(VideoPlan { film: Film::new(params, course, format, fps, middle, wanted), notices, orbit })
+    let outputs = VideoOutputs {
+        has_video: request.outputs.contains(VIDEO_OUTPUT),
+        has_frame_files: request.outputs.contains(FRAMES_OUTPUT),
+    };
+    Ok(VideoPlan { video: VideoParams::new(params, schedule, format, fps, target, outputs), notices, orbit })
 }
 
-/// Returns the width of a frame that shows the whole set, with a margin.
-fn width_of_whole_set(params: &Params) -> f64 {
+/// Returns the frame width that fits the entire set, with a margin.
+fn width_to_fit_set(params: &ImageParams) -> f64 {
     /// The upper half of a polygon that encloses the set.
     const HULL: [(f64, f64); 4] = [(-2.1, 0.05), (-0.3, 1.25), (0.2, 1.15), (0.6, 0.5)];
     let Size { width: columns, height: rows } = params.tiling.size;
-    let to_image = Rotation::degrees(-params.rotation_degrees);
-    let width = |(re, im): (f64, f64)| {
+    let to_image = Rotation::from_degrees(-params.rotation_degrees);
+    let width_to_fit_point = |(re, im): (f64, f64)| {
         let (right, up) = to_image.to_plane(re - params.center.re, im - params.center.im);
         2.0 * right.abs().max(up.abs() * f64::from(columns) / f64::from(rows))
     };
     let corners = HULL.into_iter().flat_map(|(re, im)| [(re, im), (re, -im)]);
-    ((corners.map(width).fold(0.0, f64::max) * 10.0).ceil() / 10.0).min(MAX_FROM)
+    ((corners.map(width_to_fit_point).fold(0.0, f64::max) * 10.0).ceil() / 10.0).min(MAX_INITIAL_WIDTH)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn params(speed: Option<&str>) -> Result<Vec<u8>, OptionError> {
+    fn encoded_params(speed: Option<&str>) -> Result<Vec<u8>, OptionError> {
         let options = [("view", "titan"), ("size", "32x18"), ("seconds", "1"), ("iterations", "50")];
         let options: Vec<_> = options.into_iter().chain(speed.map(|speed| ("speed", speed))).collect();
-        Zoom.plan(&crate::typed::request(&options, &[FILM])).map(|plan| plan.params())
+        Zoom.plan(&crate::option_parser::test_request(&options, &[VIDEO_OUTPUT])).map(|plan| plan.params())
     }
 
     #[test]
     fn speed_aliases_produce_identical_parameters() {
-        let [smooth, constant] = ["smooth", "constant"].map(|speed| params(Some(speed)).unwrap());
+        let [smooth, constant] = ["smooth", "constant"].map(|speed| encoded_params(Some(speed)).unwrap());
         assert_ne!(smooth, constant);
-        assert_eq!(params(None).unwrap(), smooth);
-        assert_eq!(params(Some("soft")).unwrap(), smooth);
-        assert_eq!(params(Some("even")).unwrap(), constant);
+        assert_eq!(encoded_params(None).unwrap(), smooth);
+        assert_eq!(encoded_params(Some("soft")).unwrap(), smooth);
+        assert_eq!(encoded_params(Some("even")).unwrap(), constant);
     }
 
     #[test]
     fn speed_aliases_are_not_suggested() {
-        let error = params(Some("sofd")).unwrap_err();
+        let error = encoded_params(Some("sofd")).unwrap_err();
         assert_eq!(error.to_string(), "--speed: unknown speed 'sofd'");
         assert_eq!(error.hint.as_deref(), Some("expected one of smooth, constant"));
     }

@@ -1,19 +1,19 @@
-//! The options and outputs of the kernel, with their help texts.
+//! The options and outputs of the `zoom` kernel, with their help text.
 
 use crate::mandelbrot::{options, palettes, views};
 use crate::{OptionSpec, OutputKind, OutputSpec};
 
-/// Name of the option for the film.
-pub(super) const FILM: &str = "output";
-/// Name of the option for a folder of frames.
-pub(super) const FRAMES: &str = "frames";
-/// Name of an option that nobody types: the colours by count that the plan has found.
-pub(super) const SPREAD: &str = "spread";
+/// Name of the output for the video file.
+pub(super) const VIDEO_OUTPUT: &str = "output";
+/// Name of the output for the directory of frame files.
+pub(super) const FRAMES_OUTPUT: &str = "frames";
+/// Name of the internal option that stores the palette ramp chosen during planning.
+pub(super) const RAMP_OPTION: &str = "spread";
 
 pub(super) static OPTIONS: &[OptionSpec] = &[
     OptionSpec {
         name: "view",
-        value: "NAME",
+        value_name: "NAME",
         default: Some("flake"),
         help: "Preset location where the zoom ends. Use --center, --to or --iterations to override the preset's \
             settings",
@@ -21,7 +21,7 @@ pub(super) static OPTIONS: &[OptionSpec] = &[
     },
     OptionSpec {
         name: "location",
-        value: "FILE",
+        value_name: "FILE",
         default: None,
         help: "Read the final location from a file, as for `titan run mandelbrot`",
         choices: &[],
@@ -29,53 +29,59 @@ pub(super) static OPTIONS: &[OptionSpec] = &[
     options::ENTRY,
     OptionSpec {
         name: "center",
-        value: "RE,IM",
+        value_name: "RE,IM",
         default: None,
         help: "Center of every frame, in arbitrary precision",
         choices: &[],
     },
     OptionSpec {
         name: "from",
-        value: "W",
+        value_name: "W",
         default: None,
         help: "Width of the first frame in the complex plane [default: a width that shows the whole set]",
         choices: &[],
     },
     OptionSpec {
         name: "to",
-        value: "W",
+        value_name: "W",
         default: None,
         help: "Width of the last frame in the complex plane (minimum: 1e-5000)",
         choices: &[],
     },
     options::ROTATE,
-    OptionSpec { name: "seconds", value: "T", default: Some("30"), help: "Video duration in seconds", choices: &[] },
-    OptionSpec { name: "fps", value: "N", default: Some("30"), help: "Frames per second", choices: &[] },
+    OptionSpec {
+        name: "seconds",
+        value_name: "T",
+        default: Some("30"),
+        help: "Video duration in seconds",
+        choices: &[],
+    },
+    OptionSpec { name: "fps", value_name: "N", default: Some("30"), help: "Frames per second", choices: &[] },
     OptionSpec {
         name: "speed",
-        value: "smooth|constant",
+        value_name: "smooth|constant",
         default: Some("smooth"),
         help: "Zoom speed: `smooth` eases in and out; `constant` zooms by the same factor every second",
-        // Validated by `is_smooth`: the command line would reject the aliases if the choices were listed.
+        // Validated by `parse_is_eased` instead. If the choices were listed here, the CLI would reject their aliases.
         choices: &[],
     },
     OptionSpec {
         name: "size",
-        value: "WxH",
+        value_name: "WxH",
         default: Some("1280x720"),
         help: "Frame size in pixels; width and height must be even",
         choices: &[],
     },
     OptionSpec {
         name: "preview",
-        value: "",
+        value_name: "",
         default: None,
         help: "Render a quick preview at a lower resolution and frame rate",
         choices: &[],
     },
     OptionSpec {
         name: "iterations",
-        value: "N",
+        value_name: "N",
         default: None,
         help: "Maximum number of iterations per point, in all frames. Points that reach the limit count as inside the \
             set. With `auto`, Titan chooses a limit that suits the last frame",
@@ -83,7 +89,7 @@ pub(super) static OPTIONS: &[OptionSpec] = &[
     },
     OptionSpec {
         name: "samples",
-        value: "N",
+        value_name: "N",
         default: Some("1"),
         help: "Multiplier for the number of samples per pixel. By default, each pixel gets one or two samples. Use 4 \
             or 9 to reduce flicker in fine detail",
@@ -91,11 +97,11 @@ pub(super) static OPTIONS: &[OptionSpec] = &[
     },
     OptionSpec {
         name: "palette",
-        value: "NAME|FILE",
+        value_name: "NAME|FILE",
         default: Some("ultra"),
         help: "Built-in palette or gradient file, as for `titan run mandelbrot`. Each point keeps its color throughout \
                the video",
-        choices: palettes::NAMES_FOR_FILMS,
+        choices: palettes::VIDEO_PALETTE_NAMES,
     },
     options::GRADIENT,
     options::COLOR_DENSITY,
@@ -104,20 +110,20 @@ pub(super) static OPTIONS: &[OptionSpec] = &[
 
 pub(super) static OUTPUTS: &[OutputSpec] = &[
     OutputSpec {
-        name: FILM,
+        name: VIDEO_OUTPUT,
         short: Some('o'),
-        value: "FILE",
+        value_name: "FILE",
         default: Some("zoom.mp4"),
-        kind: OutputKind::Film { frames: FRAMES },
+        kind: OutputKind::Video { fallback_output: FRAMES_OUTPUT },
         help: "Output video. The extension selects the format: .mp4, .mkv, .webm or .mov (encoded by ffmpeg), or .y4m \
                (uncompressed and large; does not need ffmpeg)",
     },
     OutputSpec {
-        name: FRAMES,
+        name: FRAMES_OUTPUT,
         short: None,
-        value: "DIR",
+        value_name: "DIR",
         default: None,
-        kind: OutputKind::Folder,
+        kind: OutputKind::Directory,
         help: "Also write each frame to this directory as 00001.png, 00002.png and so on",
     },
 ];

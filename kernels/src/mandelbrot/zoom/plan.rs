@@ -1,51 +1,55 @@
-//! The plan of a video.
+//! Describes a video's tasks, memory needs and outputs to the scheduler.
 
 use std::io;
 use std::sync::Arc;
 
-use super::film::Film;
-use super::options::{FILM, FRAMES, SPREAD};
-use super::sink::FilmSink;
-use crate::mandelbrot::deep::Orbit;
+use super::options::{FRAMES_OUTPUT, RAMP_OPTION, VIDEO_OUTPUT};
+use super::sink::VideoSink;
+use super::video::VideoParams;
+use crate::mandelbrot::deep::ReferenceOrbit;
 use crate::mandelbrot::tile::RGB_BYTES;
-use crate::{Outputs, Plan, Sink};
+use crate::{KernelPlan, OutputFactory, ResultSink};
 
-/// Bytes per pixel of a key image while frames are cut from it.
-const KEY_PIXEL_BYTES: u64 = RGB_BYTES + 6;
+/// Memory per keyframe pixel: the rendered sRGB bytes plus three 16-bit linear channels.
+const KEYFRAME_PIXEL_BYTES: u64 = RGB_BYTES + 6;
 /// Memory that a task needs in addition to its images.
-const COMPUTE_BYTES: u64 = 2 << 20;
+const TASK_OVERHEAD_BYTES: u64 = 2 << 20;
 
-/// A video's parameters, and the by-products of choosing them.
+/// A video's parameters, with the notices and the reference orbit that planning produced.
 pub(super) struct VideoPlan {
-    pub(super) film: Film,
+    pub(super) video: VideoParams,
     pub(super) notices: Vec<String>,
-    pub(super) orbit: Option<Arc<Orbit>>,
+    pub(super) orbit: Option<Arc<ReferenceOrbit>>,
 }
 
-impl Plan for VideoPlan {
+impl KernelPlan for VideoPlan {
     fn params(&self) -> Vec<u8> {
-        self.film.encode()
+        self.video.encode()
     }
 
-    fn tasks(&self) -> u32 {
-        self.film.tasks()
+    fn task_count(&self) -> u32 {
+        self.video.task_count()
     }
 
-    fn describe(&self, task: u32) -> String {
-        let frames = self.film.frames(task);
-        let half = self.film.course.place(frames.start).half_octave;
-        format!("{task}\tframes {} to {}\tzoom 2^{}", frames.start + 1, frames.end, f64::from(half) / 2.0)
+    fn describe_task(&self, task: u32) -> String {
+        let frames = self.video.frame_range(task);
+        let half_octave = self.video.schedule.depth_at(frames.start).half_octave;
+        format!("{task}\tframes {} to {}\tzoom 2^{}", frames.start + 1, frames.end, f64::from(half_octave) / 2.0)
     }
 
     fn result_bytes(&self, task: u32) -> u64 {
-        self.film.frames(task).len() as u64 * self.film.frame_bytes()
+        self.video.frame_range(task).len() as u64 * self.video.max_stored_frame_bytes()
     }
 
     fn task_memory_bytes(&self) -> u64 {
-        let orbit = self.film.last.orbit_bytes();
-        let key = self.film.key_size(0.0).area() * KEY_PIXEL_BYTES;
-        let frames = (0..self.tasks()).map(|task| self.result_bytes(task)).max().unwrap_or_default();
-        frames + key + self.film.pixels() * RGB_BYTES + orbit + COMPUTE_BYTES
+        let orbit_bytes = self.video.last_frame.orbit_bytes();
+        let keyframe_bytes = self.video.keyframe_size(0.0).area() * KEYFRAME_PIXEL_BYTES;
+        let max_result_bytes = (0..self.task_count()).map(|task| self.result_bytes(task)).max().unwrap_or_default();
+        max_result_bytes
+            + keyframe_bytes
+            + self.video.pixels_per_frame() * RGB_BYTES
+            + orbit_bytes
+            + TASK_OVERHEAD_BYTES
     }
 
     fn smaller_tasks_hint(&self) -> &'static str {
@@ -57,25 +61,25 @@ impl Plan for VideoPlan {
     }
 
     fn output_bytes(&self) -> Vec<(&'static str, u64)> {
-        let frames = u64::from(self.film.course.frames);
-        // An encoded film has at most a tenth of its bytes.
-        let film = (FILM, frames * self.film.yuv_bytes() / 10);
-        let pictures = (FRAMES, frames * self.film.frame_bytes());
-        [(self.film.wanted.film, film), (self.film.wanted.frames, pictures)]
+        let frame_count = u64::from(self.video.schedule.frame_count);
+        // Assume that the encoder compresses the raw YUV data by a factor of at least 10.
+        let video_output = (VIDEO_OUTPUT, frame_count * self.video.yuv_frame_bytes() / 10);
+        let frames_output = (FRAMES_OUTPUT, frame_count * self.video.max_stored_frame_bytes());
+        [(self.video.outputs.has_video, video_output), (self.video.outputs.has_frame_files, frames_output)]
             .into_iter()
-            .filter_map(|(has, of)| has.then_some(of))
+            .filter_map(|(is_requested, output)| is_requested.then_some(output))
             .collect()
     }
 
     fn frames_per_second(&self) -> Option<u32> {
-        Some(self.film.fps)
+        Some(self.video.fps)
     }
 
-    fn frames(&self) -> Option<u32> {
-        Some(self.film.course.frames)
+    fn frame_count(&self) -> Option<u32> {
+        Some(self.video.schedule.frame_count)
     }
 
-    fn precomputed(&self) -> Option<Vec<u8>> {
+    fn precomputed_data(&self) -> Option<Vec<u8>> {
         self.orbit.as_ref()?.encode()
     }
 
@@ -83,12 +87,12 @@ impl Plan for VideoPlan {
         self.notices.clone()
     }
 
-    fn found(&self) -> Vec<(&'static str, String)> {
-        let spread = self.film.ramp().map(|ramp| (SPREAD, ramp.to_string()));
-        [("iterations", self.film.last.iterations.to_string())].into_iter().chain(spread).collect()
+    fn resolved_options(&self) -> Vec<(&'static str, String)> {
+        let ramp_option = self.video.ramp().map(|ramp| (RAMP_OPTION, ramp.to_string()));
+        [("iterations", self.video.last_frame.max_iterations.to_string())].into_iter().chain(ramp_option).collect()
     }
 
-    fn sink(&self, outputs: Box<dyn Outputs>) -> io::Result<Box<dyn Sink>> {
-        Ok(Box::new(FilmSink::new(self.film.clone(), outputs)?))
+    fn create_sink(&self, outputs: Box<dyn OutputFactory>) -> io::Result<Box<dyn ResultSink>> {
+        Ok(Box::new(VideoSink::new(self.video.clone(), outputs)?))
     }
 }

@@ -1,84 +1,93 @@
-//! Writes the frames of a film in their order, whatever the order in which hosts send them.
+//! Writes the frames of a video in order, although tasks finish in any order.
 
 use std::io::{self, Write};
 
-use super::film::Film;
-use super::options::{FILM, FRAMES};
-use crate::picture::Size;
-use crate::task_state::TaskState;
-use crate::{Outputs, Results, Sink, SinkReport};
+use super::options::{FRAMES_OUTPUT, VIDEO_OUTPUT};
+use super::video::VideoParams;
+use crate::raster::Size;
+use crate::result_state::TaskResultState;
+use crate::{OutputFactory, ResultReader, ResultSink, SinkReport};
 
-/// Sink that writes a film.
-pub(super) struct FilmSink {
-    film: Film,
-    parts: Vec<TaskState>,
-    /// The first task whose frames aren't written.
-    next: usize,
-    outputs: Box<dyn Outputs>,
-    stream: Option<Box<dyn Write + Send>>,
-    /// The last frame, as the film has it.
-    frame: Vec<u8>,
-    pixels: u64,
+/// Writes a Y4M video stream, one PNG file per frame, or both.
+pub(super) struct VideoSink {
+    video: VideoParams,
+    task_states: Vec<TaskResultState>,
+    /// The first task whose frames have not been written.
+    next_task: usize,
+    outputs: Box<dyn OutputFactory>,
+    video_stream: Option<Box<dyn Write + Send>>,
+    /// The most recent frame of the video stream. Initially black.
+    last_yuv_frame: Vec<u8>,
+    pixels_written: u64,
 }
 
-impl FilmSink {
-    pub(super) fn new(film: Film, mut outputs: Box<dyn Outputs>) -> io::Result<Self> {
-        let mut stream = None;
-        if film.wanted.film {
-            let Size { width, height } = film.size();
-            let fps = film.fps;
-            let stream = stream.insert(outputs.create(FILM, None)?);
-            writeln!(stream, "YUV4MPEG2 W{width} H{height} F{fps}:1 Ip A1:1 C420jpeg XCOLORRANGE=LIMITED")?;
+impl VideoSink {
+    pub(super) fn new(video: VideoParams, mut outputs: Box<dyn OutputFactory>) -> io::Result<Self> {
+        let mut video_stream = None;
+        if video.outputs.has_video {
+            let Size { width, height } = video.frame_size();
+            let fps = video.fps;
+            let video_stream = video_stream.insert(outputs.create(VIDEO_OUTPUT, None)?);
+            writeln!(video_stream, "YUV4MPEG2 W{width} H{height} F{fps}:1 Ip A1:1 C420jpeg XCOLORRANGE=LIMITED")?;
         }
-        let parts = vec![TaskState::Awaited; film.tasks() as usize];
-        let black = film.yuv(&vec![[0; 3]; film.pixels() as usize]);
-        Ok(Self { film, parts, next: 0, outputs, stream, frame: black, pixels: 0 })
+        let task_states = vec![TaskResultState::Pending; video.task_count() as usize];
+        let black_frame = video.frame_to_yuv(&vec![[0; 3]; video.pixels_per_frame() as usize]);
+        Ok(Self {
+            video,
+            task_states,
+            next_task: 0,
+            outputs,
+            video_stream,
+            last_yuv_frame: black_frame,
+            pixels_written: 0,
+        })
     }
 
-    fn write_what_is_next(&mut self, results: &dyn Results) -> io::Result<()> {
-        while let Some(part) = self.parts.get(self.next).filter(|part| **part != TaskState::Awaited) {
-            let part = *part;
-            let task = self.next as u32;
-            let mut at = 0;
-            for frame in self.film.frames(task) {
-                // The film stands still where frames are missing, and their pictures aren't written.
-                if part == TaskState::Completed {
-                    let picture = self.film.picture_at(task, &mut at, results)?;
-                    if self.film.wanted.frames {
-                        let file = self.outputs.create(FRAMES, Some(&format!("{:05}.png", frame + 1)));
-                        file?.write_all(&picture)?;
+    fn write_ready_frames(&mut self, results: &dyn ResultReader) -> io::Result<()> {
+        while let Some(state) = self.task_states.get(self.next_task).filter(|state| **state != TaskResultState::Pending)
+        {
+            let state = *state;
+            let task = self.next_task as u32;
+            let mut offset = 0;
+            for frame in self.video.frame_range(task) {
+                // If a task's result is missing, the video repeats the previous frame and no frame files are written.
+                if state == TaskResultState::Completed {
+                    let png = self.video.read_frame_png(task, &mut offset, results)?;
+                    if self.video.outputs.has_frame_files {
+                        let file = self.outputs.create(FRAMES_OUTPUT, Some(&format!("{:05}.png", frame + 1)));
+                        file?.write_all(&png)?;
                     }
-                    if self.film.wanted.film {
-                        self.frame = self.film.yuv_of(&picture)?;
+                    if self.video.outputs.has_video {
+                        self.last_yuv_frame = self.video.png_to_yuv(&png)?;
                     }
                 }
-                if let Some(stream) = &mut self.stream {
-                    stream.write_all(b"FRAME\n")?;
-                    stream.write_all(&self.frame)?;
+                if let Some(video_stream) = &mut self.video_stream {
+                    video_stream.write_all(b"FRAME\n")?;
+                    video_stream.write_all(&self.last_yuv_frame)?;
                 }
-                self.pixels += self.film.pixels();
+                self.pixels_written += self.video.pixels_per_frame();
             }
-            self.next += 1;
+            self.next_task += 1;
         }
         Ok(())
     }
 }
 
-impl Sink for FilmSink {
-    fn completed(&mut self, task: u32, results: &dyn Results) -> io::Result<()> {
-        self.parts[task as usize] = TaskState::Completed;
-        self.write_what_is_next(results)
+impl ResultSink for VideoSink {
+    fn on_completed(&mut self, task: u32, results: &dyn ResultReader) -> io::Result<()> {
+        self.task_states[task as usize] = TaskResultState::Completed;
+        self.write_ready_frames(results)
     }
 
-    fn missing(&mut self, task: u32, results: &dyn Results) -> io::Result<()> {
-        self.parts[task as usize] = TaskState::Missing;
-        self.write_what_is_next(results)
+    fn on_missing(&mut self, task: u32, results: &dyn ResultReader) -> io::Result<()> {
+        self.task_states[task as usize] = TaskResultState::Missing;
+        self.write_ready_frames(results)
     }
 
     fn finish(mut self: Box<Self>) -> io::Result<SinkReport> {
-        if let Some(stream) = &mut self.stream {
-            stream.flush()?;
+        if let Some(video_stream) = &mut self.video_stream {
+            video_stream.flush()?;
         }
-        Ok(SinkReport { totals: vec![("pixels", self.pixels)] })
+        Ok(SinkReport { totals: vec![("pixels", self.pixels_written)] })
     }
 }

@@ -1,149 +1,178 @@
-//! The commands that an agent runs. Each is a timeline of writes followed by an exit.
+//! The simulated commands that an agent runs. Each command is a timeline of writes, followed by an exit.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use titan_agent::core::Computed;
-use titan_proto::capture::{self, Channel, MAX_RECORD_BYTES};
-use titan_proto::command::ProcessEnd;
-use titan_proto::files::{Content, Entry, EntryKind, encode_entry};
+use titan_agent::core::AttemptCompletion;
+use titan_proto::capture::{self, CaptureChannel, MAX_RECORD_BYTES};
+use titan_proto::command::ProcessExit;
+use titan_proto::files::{ContentSource, FileEntry, FileEntryKind, encode_entry};
 use titan_proto::id::AttemptId;
-use titan_proto::message::{Fault, Outcome, ResultSummary};
+use titan_proto::message::{AttemptOutcome, FailureCause, ResultSummary};
 use tokio::time::Instant;
 
-use crate::oracle::{Behavior, Exit};
-use crate::scenario::{Barrier, TaskPlan};
+use crate::oracle::{CommandBehavior, CommandExit};
+use crate::scenario::{StartBarrier, TaskPlan};
 
-/// What a command does next.
-pub(super) enum Action {
+/// An action of a command that the agent must handle.
+pub(super) enum CommandAction {
     /// Captured output, already framed.
     Write(Vec<u8>),
     BecomeReady,
-    Exit(Exit, Computed),
+    Exit(CommandExit, AttemptCompletion),
 }
 
-enum Planned {
+/// An entry in a command's timeline.
+enum PlannedAction {
     Write(Vec<u8>),
     BecomeReady,
-    Exit(Exit),
+    Exit(CommandExit),
 }
 
-struct Running {
-    started: Instant,
-    /// Remaining actions, the last one first.
-    plan: Vec<(Instant, Planned)>,
-    barrier: Option<Barrier>,
+struct SimCommand {
+    started_at: Instant,
+    /// Remaining actions in reverse order, so that the next one can be popped.
+    timeline: Vec<(Instant, PlannedAction)>,
+    barrier: Option<StartBarrier>,
     /// The output file, already framed.
-    file: Option<Vec<u8>>,
+    output_file: Option<Vec<u8>>,
     sent_bytes: u64,
     crc: crc32fast::Hasher,
 }
 
+/// The running commands of one agent.
 #[derive(Default)]
-pub(super) struct Commands(BTreeMap<AttemptId, Running>);
+pub(super) struct CommandTable(BTreeMap<AttemptId, SimCommand>);
 
-impl Commands {
-    pub(super) fn start_task(&mut self, attempt: AttemptId, task: TaskPlan, behavior: &Behavior) {
+impl CommandTable {
+    pub(super) fn start_task(&mut self, attempt: AttemptId, task: TaskPlan, behavior: &CommandBehavior) {
         let now = Instant::now();
-        let Behavior { exit, output, .. } = behavior;
-        let writes = output.chunks(output.len().div_ceil(task.writes as usize).max(1)).zip(1..);
+        let CommandBehavior { exit, output, .. } = behavior;
+        let writes = output.chunks(output.len().div_ceil(task.write_count as usize).max(1)).zip(1..);
         let writes = writes.map(|(bytes, number)| {
-            (now + task.duration * number / task.writes, Planned::Write(frame(Channel::Stdout, bytes)))
+            (
+                now + task.duration * number / task.write_count,
+                PlannedAction::Write(frame_output(CaptureChannel::Stdout, bytes)),
+            )
         });
-        self.start(attempt, task, behavior, writes.chain([(now + task.duration, Planned::Exit(*exit))]).collect());
+        self.start(
+            attempt,
+            task,
+            behavior,
+            writes.chain([(now + task.duration, PlannedAction::Exit(*exit))]).collect(),
+        );
     }
 
-    pub(super) fn start_replica(&mut self, attempt: AttemptId, task: TaskPlan, behavior: &Behavior) {
-        self.start(attempt, task, behavior, vec![(Instant::now() + task.duration, Planned::BecomeReady)]);
+    pub(super) fn start_replica(&mut self, attempt: AttemptId, task: TaskPlan, behavior: &CommandBehavior) {
+        self.start(attempt, task, behavior, vec![(Instant::now() + task.duration, PlannedAction::BecomeReady)]);
     }
 
-    fn start(&mut self, attempt: AttemptId, task: TaskPlan, behavior: &Behavior, mut plan: Vec<(Instant, Planned)>) {
-        plan.reverse();
+    fn start(
+        &mut self,
+        attempt: AttemptId,
+        task: TaskPlan,
+        behavior: &CommandBehavior,
+        mut timeline: Vec<(Instant, PlannedAction)>,
+    ) {
+        timeline.reverse();
         let barrier = task.barrier;
-        let file = behavior.file.as_ref().map(|(path, content)| frame_file(path, content));
+        let output_file = behavior.output_file.as_ref().map(|(path, content)| frame_file(path, content));
         self.0.insert(
             attempt,
-            Running { started: Instant::now(), barrier, plan, file, sent_bytes: 0, crc: crc32fast::Hasher::new() },
+            SimCommand {
+                started_at: Instant::now(),
+                barrier,
+                timeline,
+                output_file,
+                sent_bytes: 0,
+                crc: crc32fast::Hasher::new(),
+            },
         );
     }
 
     /// Starts the timelines of the commands whose barriers have opened.
-    pub(super) fn pass_barriers(&mut self, is_open: impl Fn(Barrier) -> bool) {
-        for Running { started, barrier, plan, .. } in self.0.values_mut() {
+    pub(super) fn release_barriers(&mut self, is_open: impl Fn(StartBarrier) -> bool) {
+        for SimCommand { started_at, barrier, timeline, .. } in self.0.values_mut() {
             if barrier.take_if(|barrier| is_open(*barrier)).is_some() {
-                plan.iter_mut().for_each(|(at, _)| *at += started.elapsed());
+                timeline.iter_mut().for_each(|(due_at, _)| *due_at += started_at.elapsed());
             }
         }
     }
 
-    /// Signals a command, which exits after `delay` unless it exits earlier by itself.
-    pub(super) fn signal(&mut self, attempt: AttemptId, exit: Exit, delay: Duration) {
-        let Some(running) = self.0.get_mut(&attempt) else { return };
+    /// Signals a command, so that it exits after `delay` at the latest.
+    pub(super) fn signal(&mut self, attempt: AttemptId, exit: CommandExit, delay: Duration) {
+        let Some(command) = self.0.get_mut(&attempt) else { return };
         let deadline = Instant::now() + delay;
-        let was_blocked = running.barrier.take().is_some();
-        running.plan.retain(|(at, _)| *at <= deadline && !was_blocked);
-        running.plan.insert(0, (deadline, Planned::Exit(exit)));
+        let was_blocked = command.barrier.take().is_some();
+        command.timeline.retain(|(due_at, _)| *due_at <= deadline && !was_blocked);
+        command.timeline.insert(0, (deadline, PlannedAction::Exit(exit)));
     }
 
     pub(super) fn next_deadline(&self) -> Option<Instant> {
-        self.0.values().filter_map(Running::next_deadline).min()
+        self.0.values().filter_map(SimCommand::next_deadline).min()
     }
 
-    pub(super) fn next_due(&mut self) -> Option<(AttemptId, Action)> {
+    pub(super) fn next_due_action(&mut self) -> Option<(AttemptId, CommandAction)> {
         let now = Instant::now();
-        let (attempt, planned) =
-            self.0.iter_mut().find_map(|(attempt, running)| Some((*attempt, running.pop_due(now)?)))?;
-        let action = match planned {
-            Planned::Write(bytes) => {
-                let running = self.0.get_mut(&attempt)?;
-                running.sent_bytes += bytes.len() as u64;
-                running.crc.update(&bytes);
-                Action::Write(bytes)
+        let (attempt, planned_action) =
+            self.0.iter_mut().find_map(|(attempt, command)| Some((*attempt, command.pop_due(now)?)))?;
+        let action = match planned_action {
+            PlannedAction::Write(bytes) => {
+                let command = self.0.get_mut(&attempt)?;
+                command.sent_bytes += bytes.len() as u64;
+                command.crc.update(&bytes);
+                CommandAction::Write(bytes)
             }
-            Planned::BecomeReady => Action::BecomeReady,
-            Planned::Exit(exit) => Action::Exit(exit, self.0.remove(&attempt)?.finish(exit)),
+            PlannedAction::BecomeReady => CommandAction::BecomeReady,
+            PlannedAction::Exit(exit) => CommandAction::Exit(exit, self.0.remove(&attempt)?.finish(exit)),
         };
         Some((attempt, action))
     }
 }
 
-impl Running {
+impl SimCommand {
     fn next_deadline(&self) -> Option<Instant> {
-        self.plan.last().filter(|_| self.barrier.is_none()).map(|(at, _)| *at)
+        self.timeline.last().filter(|_| self.barrier.is_none()).map(|(due_at, _)| *due_at)
     }
 
-    fn pop_due(&mut self, now: Instant) -> Option<Planned> {
-        self.next_deadline().filter(|at| *at <= now)?;
-        let succeeds = matches!(self.plan.last(), Some((_, Planned::Exit(Exit::Success))));
-        self.file.take_if(|_| succeeds).map(Planned::Write).or_else(|| Some(self.plan.pop()?.1))
+    fn pop_due(&mut self, now: Instant) -> Option<PlannedAction> {
+        self.next_deadline().filter(|due_at| *due_at <= now)?;
+        // A successful command sends its output file just before it exits.
+        let succeeds = matches!(self.timeline.last(), Some((_, PlannedAction::Exit(CommandExit::Success))));
+        self.output_file.take_if(|_| succeeds).map(PlannedAction::Write).or_else(|| Some(self.timeline.pop()?.1))
     }
 
-    fn finish(self, exit: Exit) -> Computed {
-        let wall_us = (self.started.elapsed().as_micros() as u64).max(1);
+    fn finish(self, exit: CommandExit) -> AttemptCompletion {
+        let wall_us = (self.started_at.elapsed().as_micros() as u64).max(1);
         let summary = ResultSummary { bytes: self.sent_bytes, crc: self.crc.finalize(), compute_us: wall_us };
-        let (outcome, code) = match exit {
-            Exit::Success => (Outcome::Completed(summary), Some(0)),
-            Exit::Failure => (
-                Outcome::Failed { reason: "exit code 1".to_owned(), fault: Fault::Task, result: Some(summary) },
+        let (outcome, exit_code) = match exit {
+            CommandExit::Success => (AttemptOutcome::Completed(summary), Some(0)),
+            CommandExit::Failure => (
+                AttemptOutcome::Failed {
+                    reason: "exit code 1".to_owned(),
+                    cause: FailureCause::Task,
+                    result: Some(summary),
+                },
                 Some(1),
             ),
-            Exit::Stopped => (Outcome::Cancelled, None),
+            CommandExit::Stopped => (AttemptOutcome::Cancelled, None),
         };
-        let process = Some(ProcessEnd { exit: code, wall_us, ..ProcessEnd::default() });
-        Computed::Ended { outcome, process, bytes: self.sent_bytes }
+        let process = Some(ProcessExit { exit_code, wall_us, ..ProcessExit::default() });
+        AttemptCompletion::CommandFinished { outcome, process, streamed_bytes: self.sent_bytes }
     }
 }
 
 fn frame_file(path: &str, content: &[u8]) -> Vec<u8> {
-    let kind = EntryKind::File { bytes: content.len() as u64, content: Content::Follows };
-    let entry = encode_entry(&Entry { place: path.into(), mode: 0o644, mtime_ns: 0, kind }).expect("the path is short");
-    [frame(Channel::Entry, &entry), frame(Channel::Content, content)].concat()
+    let kind = FileEntryKind::File { bytes: content.len() as u64, content: ContentSource::Inline };
+    let entry =
+        encode_entry(&FileEntry { path: path.into(), mode: 0o644, mtime_ns: 0, kind }).expect("the path is short");
+    [frame_output(CaptureChannel::Entry, &entry), frame_output(CaptureChannel::Content, content)].concat()
 }
 
-fn frame(channel: Channel, output: &[u8]) -> Vec<u8> {
+fn frame_output(channel: CaptureChannel, output: &[u8]) -> Vec<u8> {
     let mut framed = Vec::new();
     for record in output.chunks(MAX_RECORD_BYTES) {
-        framed.extend(capture::header(channel, record.len() as u32));
+        framed.extend(capture::encode_header(channel, record.len() as u32));
         framed.extend_from_slice(record);
     }
     framed

@@ -1,4 +1,4 @@
-//! Reads the inputs that the agent's fetcher has staged, as a command would find them.
+//! Reads the inputs that the agent's fetcher has staged for a command.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -6,35 +6,37 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 
-use titan_agent::files::{Staged, blob_path};
-use titan_proto::files::{Content, Entry, EntryKind};
+use titan_agent::files::{StagedInputs, blob_path};
+use titan_proto::files::{ContentSource, FileEntry, FileEntryKind};
 
-use crate::project::Tree;
+use crate::project::FileContents;
 
 /// Returns the files in the task's directory, and its stdin.
-pub(super) fn read(staged: &Staged) -> io::Result<(Tree, Vec<u8>)> {
-    let mut files = Tree::new();
+pub(super) fn read(staged: &StagedInputs) -> io::Result<(FileContents, Vec<u8>)> {
+    let mut files = FileContents::new();
     let mut stdin = Vec::new();
-    for entry in staged.shared.iter().chain([&staged.own]).flat_map(|entries| entries.iter()) {
-        files.extend(content(staged, entry)?.map(|bytes| (String::from_utf8_lossy(&entry.place).into_owned(), bytes)));
+    for entry in staged.shared_inputs.iter().chain([&staged.task_inputs]).flat_map(|entries| entries.iter()) {
+        files.extend(
+            read_content(staged, entry)?.map(|bytes| (String::from_utf8_lossy(&entry.path).into_owned(), bytes)),
+        );
     }
-    for entry in &staged.chunk {
-        stdin.extend(content(staged, entry)?.unwrap_or_default());
+    for entry in &staged.stdin_segments {
+        stdin.extend(read_content(staged, entry)?.unwrap_or_default());
     }
     Ok((files, stdin))
 }
 
-fn content(staged: &Staged, entry: &Entry) -> io::Result<Option<Vec<u8>>> {
-    let EntryKind::File { bytes, content } = &entry.kind else { return Ok(None) };
+fn read_content(staged: &StagedInputs, entry: &FileEntry) -> io::Result<Option<Vec<u8>>> {
+    let FileEntryKind::File { bytes, content: source } = &entry.kind else { return Ok(None) };
     let mut buffer = vec![0; *bytes as usize];
-    let (path, offset) = match content {
+    let (path, offset) = match source {
         _ if buffer.is_empty() => return Ok(Some(buffer)),
-        Content::Blob(blob) => (blob_path(&staged.stores[0], *blob), 0),
-        Content::Here(path) => (OsStr::from_bytes(path).into(), 0),
-        Content::LocalBlob { path, offset, .. } | Content::LocalRange { path, offset } => {
+        ContentSource::Blob(blob) => (blob_path(&staged.store_dirs[0], *blob), 0),
+        ContentSource::LocalFile(path) => (OsStr::from_bytes(path).into(), 0),
+        ContentSource::LocalBlob { path, offset, .. } | ContentSource::LocalRange { path, offset } => {
             (OsStr::from_bytes(path).into(), *offset)
         }
-        Content::Follows | Content::FollowsUnchanged => unreachable!("only outputs follow their entries"),
+        ContentSource::Inline | ContentSource::InlineUnchanged => unreachable!("only outputs have inline content"),
     };
     File::open(path)?.read_exact_at(&mut buffer, offset)?;
     Ok(Some(buffer))

@@ -1,6 +1,7 @@
-//! A simulated agent: the real decision core, session and fetcher, with virtual commands.
+//! A simulated agent: the real decision core, session and blob fetcher, with simulated commands.
 //!
-//! The connection handling mirrors `titan-agent/src/serve/server`, which needs threads and processes.
+//! The connection handling mirrors `titan-agent/src/serve/server`, which cannot run here because it needs real threads
+//! and processes.
 
 mod commands;
 mod inputs;
@@ -12,394 +13,418 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use titan_agent::admission::{Admission, Conversation, admit};
-use titan_agent::core::{self, Effect, Event};
-use titan_agent::files::{Fetcher, Order, Staged, Told};
-use titan_proto::frame::{Decoder, Received};
-use titan_proto::handshake::{GOODBYE, Hello, Opening, Role, Surroundings};
+use titan_agent::admission::{AdmissionDecision, ManagerSession, admit};
+use titan_agent::core::{self, AgentEffect, AgentEvent};
+use titan_agent::files::{BlobFetcher, FetchCommand, FetchEvent, StagedInputs};
+use titan_proto::frame::{FrameDecoder, WireItem};
+use titan_proto::handshake::{GOODBYE, HandshakeMessage, Hello, HostEnvironment, PeerRole};
 use titan_proto::id::{AttemptId, Epoch, SessionId, TaskId};
-use titan_proto::message::{Held, Part, ToAgent, ToManager};
-use titan_proto::service::Endpoint;
-use titan_proto::session::{Incoming, Session};
+use titan_proto::message::{HeldAttempt, TaskPayload, ToAgent, ToManager};
+use titan_proto::service::ServiceEndpoint;
+use titan_proto::session::{IncomingPayload, Session};
 use titan_proto::time::Timestamp;
 use titan_proto::{PROTOCOL_VERSION, codec};
-use titan_random::Random;
+use titan_random::SeededRng;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use tracing::debug;
 
-use crate::network::Socket;
-use crate::oracle::{AgentEnd, AgentId, Exit, Oracle, Start};
-use crate::outcome::Rule;
-use crate::scenario::{JobKind, MachineId, Scenario};
+use crate::network::SimSocket;
+use crate::oracle::{AgentExitCause, AgentId, CommandExit, CommandStart, Oracle};
+use crate::outcome::OracleRule;
+use crate::scenario::{JobKind, MachineId, SimScenario};
 use crate::workload::parse_command;
-use commands::{Action, Commands};
+use commands::{CommandAction, CommandTable};
 
 const TICK_INTERVAL: Duration = Duration::from_millis(500);
-const FIRST_HEARTBEAT: Duration = Duration::from_secs(10);
+const INITIAL_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
-const READ_BYTES: usize = 16 << 10;
+const READ_BUFFER_BYTES: usize = 16 << 10;
 
-struct Connection {
-    socket: Socket,
-    opened: Instant,
-    stage: Stage,
-    unsent: Bytes,
+struct SimConnection {
+    socket: SimSocket,
+    opened_at: Instant,
+    phase: SimConnectionPhase,
+    send_buffer: Bytes,
 }
 
-enum Stage {
+enum SimConnectionPhase {
     Handshake(Vec<u8>),
-    Established(Decoder),
+    Established(FrameDecoder),
 }
 
-enum Wakeup {
-    Accepted(Socket),
+enum AgentWakeup {
+    Accepted(SimSocket),
     Read(usize),
     Wrote(usize),
     Disconnected,
     Timer,
 }
 
-pub(crate) struct Agent {
+pub(crate) struct SimAgent {
     id: AgentId,
-    scenario: Arc<Scenario>,
+    scenario: Arc<SimScenario>,
     oracle: Arc<Oracle>,
-    random: Random,
-    started: Instant,
+    rng: SeededRng,
+    started_at: Instant,
     core: core::Agent,
     session: Session,
-    conversation: Option<Conversation>,
-    /// When the connection was opened on which the current session started.
-    session_opened: Instant,
-    connection: Option<Connection>,
-    commands: Commands,
+    manager_session: Option<ManagerSession>,
+    /// Time at which the first connection of the current session was opened.
+    session_opened_at: Instant,
+    connection: Option<SimConnection>,
+    commands: CommandTable,
     /// The task of each running command.
     tasks: BTreeMap<AttemptId, TaskId>,
-    cache: PathBuf,
-    fetcher: Fetcher,
-    /// What the fetcher's thread would have posted.
-    fetched: VecDeque<Told>,
-    staged: BTreeMap<AttemptId, Staged>,
+    cache_dir: PathBuf,
+    fetcher: BlobFetcher,
+    /// Unhandled events of the fetcher. In the real agent, the fetcher's thread posts them.
+    fetch_events: VecDeque<FetchEvent>,
+    staged_inputs: BTreeMap<AttemptId, StagedInputs>,
     /// Bytes of output that each attempt has produced.
-    produced: BTreeMap<AttemptId, u64>,
-    /// Attempts of an earlier manager that are not adopted yet, with their unacknowledged output.
-    unadopted: BTreeMap<AttemptId, Vec<u8>>,
-    /// True if the manager has had reason to consider the host unhealthy, and has not used it since.
-    is_cut_off: bool,
-    end: Option<AgentEnd>,
+    output_bytes: BTreeMap<AttemptId, u64>,
+    /// Unacknowledged output of each attempt that the previous manager started and the current manager has not adopted
+    /// yet.
+    unadopted_output: BTreeMap<AttemptId, Vec<u8>>,
+    /// True if the manager may have marked the host as unhealthy, and has not configured it or assigned it a task
+    /// since.
+    may_be_marked_unhealthy: bool,
+    exit_cause: Option<AgentExitCause>,
 }
 
-impl Agent {
+impl SimAgent {
     pub(crate) fn new(
         machine: MachineId,
-        scenario: Arc<Scenario>,
+        scenario: Arc<SimScenario>,
         oracle: Arc<Oracle>,
-        random: Random,
-        cache: PathBuf,
+        rng: SeededRng,
+        cache_dir: PathBuf,
     ) -> Self {
         Self {
-            id: oracle.agent_started(machine),
+            id: oracle.record_agent_start(machine),
             scenario,
             oracle,
-            random,
-            started: Instant::now(),
+            rng,
+            started_at: Instant::now(),
             core: core::Agent::new(Timestamp::default()),
-            session: Session::new(Timestamp::default(), FIRST_HEARTBEAT),
-            conversation: None,
-            session_opened: Instant::now(),
+            session: Session::new(Timestamp::default(), INITIAL_HEARTBEAT_INTERVAL),
+            manager_session: None,
+            session_opened_at: Instant::now(),
             connection: None,
-            commands: Commands::default(),
+            commands: CommandTable::default(),
             tasks: BTreeMap::new(),
-            cache,
-            fetcher: Fetcher::default(),
-            fetched: VecDeque::new(),
-            staged: BTreeMap::new(),
-            produced: BTreeMap::new(),
-            unadopted: BTreeMap::new(),
-            is_cut_off: false,
-            end: None,
+            cache_dir,
+            fetcher: BlobFetcher::default(),
+            fetch_events: VecDeque::new(),
+            staged_inputs: BTreeMap::new(),
+            output_bytes: BTreeMap::new(),
+            unadopted_output: BTreeMap::new(),
+            may_be_marked_unhealthy: false,
+            exit_cause: None,
         }
     }
 
-    pub(crate) async fn run(mut self, mut listener: mpsc::Receiver<Socket>) {
-        let mut buffer = vec![0; READ_BYTES];
+    pub(crate) async fn run(mut self, mut listener: mpsc::Receiver<SimSocket>) {
+        let mut buffer = vec![0; READ_BUFFER_BYTES];
         let mut next_tick = Instant::now();
-        while self.end.is_none() {
-            let deadline = [self.transmit(), self.commands.next_deadline()].into_iter().flatten();
+        while self.exit_cause.is_none() {
+            let deadlines = [self.fill_send_buffer(), self.commands.next_deadline()].into_iter().flatten();
             let wakeup = tokio::select! {
-                Some(accepted) = listener.recv() => Wakeup::Accepted(accepted),
-                wakeup = transfer(self.connection.as_mut(), &mut buffer) => wakeup,
-                () = sleep_until(deadline.fold(next_tick, Instant::min)) => Wakeup::Timer,
+                Some(socket) = listener.recv() => AgentWakeup::Accepted(socket),
+                wakeup = read_or_write(self.connection.as_mut(), &mut buffer) => wakeup,
+                () = sleep_until(deadlines.fold(next_tick, Instant::min)) => AgentWakeup::Timer,
             };
             match wakeup {
-                Wakeup::Accepted(accepted) => self.accept(accepted),
-                Wakeup::Read(length) => self.on_bytes(&buffer[..length]),
-                Wakeup::Wrote(length) => {
-                    self.connection.iter_mut().for_each(|open| open.unsent = open.unsent.slice(length..));
+                AgentWakeup::Accepted(socket) => self.accept(socket),
+                AgentWakeup::Read(length) => self.on_bytes(&buffer[..length]),
+                AgentWakeup::Wrote(length) => {
+                    self.connection
+                        .iter_mut()
+                        .for_each(|connection| connection.send_buffer = connection.send_buffer.slice(length..));
                 }
-                Wakeup::Disconnected => self.disconnect(),
-                Wakeup::Timer => self.run_commands(),
+                AgentWakeup::Disconnected => self.disconnect(),
+                AgentWakeup::Timer => self.run_commands(),
             }
             if Instant::now() >= next_tick {
                 next_tick = Instant::now() + TICK_INTERVAL;
                 self.tick();
             }
-            self.handle_fetched();
+            self.handle_fetch_events();
         }
     }
 
     fn now(&self) -> Timestamp {
-        Timestamp::default() + self.started.elapsed()
+        Timestamp::default() + self.started_at.elapsed()
     }
 
-    /// True if a manager that last heard from this agent at `heard` may consider it unhealthy.
-    fn is_overdue(&self, heard: Timestamp) -> bool {
-        self.now().since(heard) + TICK_INTERVAL >= self.scenario.unhealthy_after
+    /// Returns true if a manager whose last contact with this agent was at `last_contact` may consider it unhealthy.
+    fn may_appear_unhealthy(&self, last_contact: Timestamp) -> bool {
+        self.now().since(last_contact) + TICK_INTERVAL >= self.scenario.unhealthy_after
     }
 
     fn tick(&mut self) {
-        self.handle(Event::Tick);
-        self.commands.pass_barriers(|barrier| self.oracle.is_open(barrier));
-        self.is_cut_off |= self.is_overdue(self.core.lease().0);
-        let is_overdue =
-            |open: &Connection| matches!(open.stage, Stage::Handshake(_)) && open.opened.elapsed() > HANDSHAKE_TIMEOUT;
-        if self.connection.as_ref().is_some_and(is_overdue) {
+        self.handle(AgentEvent::Tick);
+        self.commands.release_barriers(|barrier| self.oracle.is_barrier_open(barrier));
+        self.may_be_marked_unhealthy |= self.may_appear_unhealthy(self.core.lease().0);
+        let is_handshake_expired = |connection: &SimConnection| {
+            matches!(connection.phase, SimConnectionPhase::Handshake(_))
+                && connection.opened_at.elapsed() > HANDSHAKE_TIMEOUT
+        };
+        if self.connection.as_ref().is_some_and(is_handshake_expired) {
             self.disconnect();
         }
     }
 
-    /// Replaces the current connection, if there is one.
-    fn accept(&mut self, socket: Socket) {
+    /// Accepts a connection and starts its handshake, replacing any current connection.
+    fn accept(&mut self, socket: SimSocket) {
         let hello = Hello {
             version: PROTOCOL_VERSION,
-            role: Role::Agent,
-            build: titan_agent::build(),
+            role: PeerRole::Agent,
+            build: titan_agent::build_id(),
             target: titan_platform::machine::target(),
             cores: 4,
             memory_bytes: 8 << 30,
             kernels: Vec::new(),
             batch: None,
-            session: self.conversation.map(|current| current.session),
-            epoch: self.conversation.map_or(Epoch(0), |current| current.epoch),
-            last_seen: self.session.last_seen(),
-            is_alone: true,
-            adopts: false,
-            surroundings: Surroundings::default(),
+            session: self.manager_session.map(|current| current.id),
+            epoch: self.manager_session.map_or(Epoch(0), |current| current.epoch),
+            last_received: self.session.last_received(),
+            is_sole_agent: true,
+            adopts_attempts: false,
+            environment: HostEnvironment::default(),
         };
-        let stage = Stage::Handshake(Vec::new());
-        let unsent = hello.encode().into();
-        self.connection = Some(Connection { socket, opened: Instant::now(), stage, unsent });
+        let phase = SimConnectionPhase::Handshake(Vec::new());
+        let send_buffer = hello.encode().into();
+        self.connection = Some(SimConnection { socket, opened_at: Instant::now(), phase, send_buffer });
     }
 
     fn disconnect(&mut self) {
         debug!("disconnected");
         self.connection = None;
-        match self.conversation {
-            Some(_) => self.handle(Event::ChannelClosed),
-            None => self.end = Some(AgentEnd::Dismissed),
+        match self.manager_session {
+            Some(_) => self.handle(AgentEvent::ConnectionClosed),
+            None => self.exit_cause = Some(AgentExitCause::ShutDown),
         }
     }
 
-    /// Fills the send buffer if it is empty. Returns when the next heartbeat is due.
-    fn transmit(&mut self) -> Option<Instant> {
+    /// Refills the send buffer if it is empty and the connection is established. In that case, returns the next
+    /// heartbeat deadline.
+    fn fill_send_buffer(&mut self) -> Option<Instant> {
         let now = self.now();
-        let is_idle = |open: &&mut Connection| open.unsent.is_empty() && matches!(open.stage, Stage::Established(_));
+        let is_idle = |connection: &&mut SimConnection| {
+            connection.send_buffer.is_empty() && matches!(connection.phase, SimConnectionPhase::Established(_))
+        };
         let connection = self.connection.as_mut().filter(is_idle)?;
-        connection.unsent = self.session.poll_transmit(now).unwrap_or_default().into();
-        Some(self.started + self.session.next_deadline().since(Timestamp::default()))
+        connection.send_buffer = self.session.poll_transmit(now).unwrap_or_default().into();
+        Some(self.started_at + self.session.next_deadline().since(Timestamp::default()))
     }
 
     fn on_bytes(&mut self, bytes: &[u8]) {
         let Some(connection) = &mut self.connection else { return };
-        match &mut connection.stage {
-            Stage::Established(decoder) => decoder.push(bytes),
-            Stage::Handshake(received) => {
-                received.extend_from_slice(bytes);
-                match Opening::decode(received).expect("the manager sends a valid handshake") {
+        match &mut connection.phase {
+            SimConnectionPhase::Established(decoder) => decoder.push(bytes),
+            SimConnectionPhase::Handshake(handshake_bytes) => {
+                handshake_bytes.extend_from_slice(bytes);
+                match HandshakeMessage::decode(handshake_bytes).expect("the manager sends a valid handshake") {
                     None => {}
-                    Some((Opening::Goodbye, _)) => self.end = Some(AgentEnd::Dismissed),
-                    Some((Opening::Hello(hello), length)) => {
-                        let mut decoder = Decoder::default();
-                        decoder.push(&received[length..]);
-                        connection.stage = Stage::Established(decoder);
-                        let opened = connection.opened;
-                        self.on_hello(&hello, opened);
+                    Some((HandshakeMessage::Goodbye, _)) => self.exit_cause = Some(AgentExitCause::ShutDown),
+                    Some((HandshakeMessage::Hello(hello), length)) => {
+                        let mut decoder = FrameDecoder::default();
+                        decoder.push(&handshake_bytes[length..]);
+                        connection.phase = SimConnectionPhase::Established(decoder);
+                        let opened_at = connection.opened_at;
+                        self.on_hello(&hello, opened_at);
                     }
                 }
             }
         }
-        self.receive();
+        self.process_frames();
     }
 
-    fn on_hello(&mut self, hello: &Hello, opened: Instant) {
-        let asked = Conversation { session: hello.session.unwrap_or(SessionId(0)), epoch: hello.epoch };
-        let admission = admit(self.conversation, asked, hello.adopts);
+    fn on_hello(&mut self, hello: &Hello, opened_at: Instant) {
+        let requested_session = ManagerSession { id: hello.session.unwrap_or(SessionId(0)), epoch: hello.epoch };
+        let admission = admit(self.manager_session, requested_session, hello.adopts_attempts);
         debug!(epoch = hello.epoch.0, ?admission, "handshake");
         match admission {
-            Admission::GoesOn => {
-                self.session.resume(self.now(), hello.last_seen).expect("the manager resumes a valid session");
+            AdmissionDecision::Resume => {
+                self.session.resume(self.now(), hello.last_received).expect("the manager resumes a valid session");
             }
-            Admission::Begins | Admission::TakesOver => {
-                self.conversation = Some(asked);
-                self.session_opened = opened;
-                self.oracle.manager_connected(self.id, hello.epoch);
-                if admission == Admission::TakesOver {
+            AdmissionDecision::NewSession | AdmissionDecision::TakeOver => {
+                self.manager_session = Some(requested_session);
+                self.session_opened_at = opened_at;
+                self.oracle.record_session_start(self.id, hello.epoch);
+                if admission == AdmissionDecision::TakeOver {
                     self.take_over();
                 }
             }
-            Admission::IsOver => {
+            AdmissionDecision::RejectStale => {
                 if let Some(mut connection) = self.connection.take() {
-                    connection.socket.writer.write_now(GOODBYE);
+                    connection.socket.writer.write_nonblocking(GOODBYE);
                 }
             }
-            Admission::Ends => {
-                // A manager may give up on an agent a moment before the agent's own tick does.
-                let (renewed, lease) = self.core.lease();
-                let is_expired = self.now().since(renewed) >= lease;
-                self.end = Some(if is_expired { AgentEnd::LeaseExpired } else { AgentEnd::Dismissed });
+            AdmissionDecision::Shutdown => {
+                // The manager may see the lease expire just before the agent's next tick would.
+                let (renewed_at, lease) = self.core.lease();
+                let is_expired = self.now().since(renewed_at) >= lease;
+                self.exit_cause =
+                    Some(if is_expired { AgentExitCause::LeaseExpired } else { AgentExitCause::ShutDown });
             }
         }
     }
 
     fn take_over(&mut self) {
-        let session = Session::new(self.now(), FIRST_HEARTBEAT);
+        let session = Session::new(self.now(), INITIAL_HEARTBEAT_INTERVAL);
         let streams = std::mem::replace(&mut self.session, session).into_unacknowledged();
-        self.handle(Event::TakenOver);
-        let mut held = Vec::new();
-        for (attempt, task, state) in self.core.held() {
-            let rest = self.unadopted.entry(attempt).or_default();
-            rest.extend(streams.get(&attempt.stream()).into_iter().flatten());
-            let from = self.produced.get(&attempt).map_or(0, |bytes| bytes.saturating_sub(rest.len() as u64));
-            held.push(Held { attempt, task, state, from });
+        self.handle(AgentEvent::TakenOver);
+        let mut attempts = Vec::new();
+        for (attempt, task, state) in self.core.held_attempts() {
+            let unacked_output = self.unadopted_output.entry(attempt).or_default();
+            unacked_output.extend(streams.get(&attempt.stream_id()).into_iter().flatten());
+            let first_offset =
+                self.output_bytes.get(&attempt).map_or(0, |bytes| bytes.saturating_sub(unacked_output.len() as u64));
+            attempts.push(HeldAttempt { attempt, task, state, first_offset });
         }
-        self.fetched.clear();
-        debug!(?held, "taken over");
-        self.session.send(encode(&ToManager::Holds { held }));
+        self.fetch_events.clear();
+        debug!(?attempts, "taken over");
+        self.session.send(encode(&ToManager::HeldAttempts { attempts }));
     }
 
-    fn receive(&mut self) {
-        while self.end.is_none()
-            && let Some(Connection { stage: Stage::Established(decoder), .. }) = &mut self.connection
+    fn process_frames(&mut self) {
+        while self.exit_cause.is_none()
+            && let Some(SimConnection { phase: SimConnectionPhase::Established(decoder), .. }) = &mut self.connection
         {
             match decoder.next_frame().expect("the manager sends valid frames") {
                 None => break,
-                Some(Received::Goodbye) => self.handle(Event::Goodbye),
-                Some(Received::Frame(frame)) => {
+                Some(WireItem::Goodbye) => self.handle(AgentEvent::Goodbye),
+                Some(WireItem::Frame(frame)) => {
                     let incoming = self.session.on_frame(self.now(), frame).expect("frames arrive in order");
                     match incoming {
-                        Incoming::Control(bytes) => {
+                        IncomingPayload::Control(bytes) => {
                             self.on_message(codec::decode(&bytes).expect("the manager sends valid messages"));
                         }
-                        Incoming::Bulk { stream, data } => self.fetch(Order::Bytes { stream, data }),
-                        Incoming::Heartbeat => {}
+                        IncomingPayload::Bulk { stream, data } => self.fetch(FetchCommand::ChunkData { stream, data }),
+                        IncomingPayload::Heartbeat => {}
                     }
                 }
             }
         }
-        if let Some(at) = self.session.last_answered().filter(|at| *at > self.core.lease().0) {
-            self.handle(Event::Heard { at });
+        if let Some(at) = self.session.last_acked_send_time().filter(|at| *at > self.core.lease().0) {
+            self.handle(AgentEvent::LeaseRenewed { at });
         }
     }
 
     fn on_message(&mut self, message: ToAgent) {
         match &message {
             ToAgent::Configure(_)
-            | ToAgent::Job { .. }
+            | ToAgent::DefineJob { .. }
             | ToAgent::Start { .. }
             | ToAgent::Files { .. }
-            | ToAgent::Piece { failure: None, .. } => {}
+            | ToAgent::BlobChunkSent { failure: None, .. } => {}
             message => debug!("received {message:?}"),
         }
         if let ToAgent::Acknowledge { attempt } = message {
-            self.oracle.acknowledged(attempt);
+            self.oracle.record_outcome_ack(attempt);
         }
-        // A message that a partition has delayed says nothing about the manager's current view.
-        let is_recent = self.session.last_answered().is_some_and(|at| !self.is_overdue(at));
-        self.is_cut_off &= !(is_recent && matches!(message, ToAgent::Configure(_) | ToAgent::Start { .. }));
-        self.handle(Event::Message(message));
+        // A message that was delayed by a partition does not prove that the manager still considers the host healthy.
+        let is_recent =
+            self.session.last_acked_send_time().is_some_and(|last_contact| !self.may_appear_unhealthy(last_contact));
+        self.may_be_marked_unhealthy &=
+            !(is_recent && matches!(message, ToAgent::Configure(_) | ToAgent::Start { .. }));
+        self.handle(AgentEvent::Message(message));
     }
 
-    fn handle(&mut self, event: Event) {
+    fn handle(&mut self, event: AgentEvent) {
         let mut effects = Vec::new();
         self.core.handle(self.now(), event, &mut effects);
-        effects.into_iter().for_each(|effect| self.apply(effect));
+        effects.into_iter().for_each(|effect| self.apply_effect(effect));
     }
 
-    fn apply(&mut self, effect: Effect) {
+    fn apply_effect(&mut self, effect: AgentEffect) {
         match effect {
-            Effect::Configure(configure) => {
-                self.session.set_heartbeat(Duration::from_millis(configure.heartbeat_ms));
-                self.fetcher = Fetcher::new(configure.host, vec![self.cache.clone()], configure.cache_bytes);
+            AgentEffect::Configure(configure) => {
+                self.session.set_heartbeat_interval(Duration::from_millis(configure.heartbeat_ms));
+                self.fetcher = BlobFetcher::new(configure.host, vec![self.cache_dir.clone()], configure.cache_bytes);
             }
-            Effect::Prepare { .. } | Effect::Serving { .. } | Effect::Slots(_) => {}
-            Effect::Send(ToManager::Finished { attempt, .. }) | Effect::SendResult { attempt, .. }
-                if self.unadopted.contains_key(&attempt) => {}
-            Effect::Send(message) => self.session.send(encode(&message)),
-            Effect::SendResult { attempt, result, then } => {
-                self.session.send_bulk(attempt.stream(), result, encode(&then));
+            AgentEffect::PrepareJob { .. } | AgentEffect::SetEndpoints { .. } | AgentEffect::SetSlots(_) => {}
+            // Hold back the outcome until the new manager adopts the attempt. `resend` then sends it.
+            AgentEffect::Send(ToManager::Finished { attempt, .. }) | AgentEffect::SendResult { attempt, .. }
+                if self.unadopted_output.contains_key(&attempt) => {}
+            AgentEffect::Send(message) => self.session.send(encode(&message)),
+            AgentEffect::SendResult { attempt, result, outcome } => {
+                self.session.send_bulk(attempt.stream_id(), result, encode(&outcome));
             }
-            Effect::SayAgain { attempt, have, then, .. } => self.resend(attempt, have, then),
-            Effect::Drop { attempt } => {
-                self.oracle.dropped(attempt);
-                self.unadopted.remove(&attempt);
-                self.produced.remove(&attempt);
+            AgentEffect::ResendStream { attempt, received_bytes, outcome, .. } => {
+                self.resend(attempt, received_bytes, outcome);
             }
-            Effect::Start { attempt, task, part, waits: false, .. } => self.start(attempt, task, &part),
-            Effect::Stop { attempt } => self.signal(attempt, Exit::Stopped),
-            Effect::Retire { attempt } => self.signal(attempt, Exit::Success),
-            Effect::Exit(core::Exit::LeaseOver) => self.end = Some(AgentEnd::LeaseExpired),
-            Effect::Exit(core::Exit::Protocol { reason }) => panic!("{reason}"),
-            Effect::Exit(_) => self.end = Some(AgentEnd::Dismissed),
-            Effect::Start { waits: true, .. } | Effect::Withdraw { .. } => {
+            AgentEffect::DiscardStream { attempt } => {
+                self.oracle.record_discard(attempt);
+                self.unadopted_output.remove(&attempt);
+                self.output_bytes.remove(&attempt);
+            }
+            AgentEffect::Start { attempt, task, payload, waits_for_slot: false, .. } => {
+                self.start_command(attempt, task, &payload);
+            }
+            AgentEffect::Stop { attempt } => self.signal_command(attempt, CommandExit::Stopped),
+            AgentEffect::Retire { attempt } => self.signal_command(attempt, CommandExit::Success),
+            AgentEffect::Exit(core::AgentExitReason::LeaseExpired) => {
+                self.exit_cause = Some(AgentExitCause::LeaseExpired);
+            }
+            AgentEffect::Exit(core::AgentExitReason::Protocol { reason }) => panic!("{reason}"),
+            AgentEffect::Exit(_) => self.exit_cause = Some(AgentExitCause::ShutDown),
+            AgentEffect::Start { waits_for_slot: true, .. } | AgentEffect::Withdraw { .. } => {
                 unreachable!("simulated batches are too small to queue commands ahead of their slots")
             }
-            Effect::Files { set, entries } => self.fetch(Order::Files { set, entries }),
-            Effect::Stage { attempt, sets } => self.fetch(Order::Stage { attempt, sets }),
-            Effect::Piece { stream, failure } => self.fetch(Order::Piece { stream, failure }),
-            Effect::Release { attempt } => {
-                self.staged.remove(&attempt);
-                self.fetch(Order::Release { attempt });
+            AgentEffect::AddFileEntries { set, entries } => self.fetch(FetchCommand::AddEntries { set, entries }),
+            AgentEffect::StageInputs { attempt, sets } => self.fetch(FetchCommand::Stage { attempt, sets }),
+            AgentEffect::FinishChunk { stream, failure } => self.fetch(FetchCommand::ChunkFinished { stream, failure }),
+            AgentEffect::ReleaseInputs { attempt } => {
+                self.staged_inputs.remove(&attempt);
+                self.fetch(FetchCommand::Release { attempt });
             }
         }
     }
 
-    fn fetch(&mut self, order: Order) {
-        self.fetched.extend(self.fetcher.handle(order));
+    fn fetch(&mut self, command: FetchCommand) {
+        self.fetch_events.extend(self.fetcher.handle(command));
     }
 
-    fn handle_fetched(&mut self) {
-        while let Some(event) = self.fetched.pop_front() {
+    fn handle_fetch_events(&mut self) {
+        while let Some(event) = self.fetch_events.pop_front() {
             match event {
-                Told::Want { stream, blob, offset, bytes } => {
-                    self.session.send(encode(&ToManager::Want { stream, blob, offset, bytes }));
+                FetchEvent::RequestChunk { stream, blob, offset, bytes } => {
+                    self.session.send(encode(&ToManager::RequestBlobChunk { stream, blob, offset, bytes }));
                 }
-                Told::Staged { attempt, staged } => {
-                    let failure = staged.map(|staged| self.staged.insert(attempt, staged)).err();
-                    self.handle(Event::Staged { attempt, failure });
+                FetchEvent::Staged { attempt, result } => {
+                    let failure = result.map(|inputs| self.staged_inputs.insert(attempt, inputs)).err();
+                    self.handle(AgentEvent::InputsStaged { attempt, failure });
                 }
             }
         }
     }
 
-    /// Sends the output that the adopting manager lacks, and the outcome if there is one.
-    fn resend(&mut self, attempt: AttemptId, have: u64, outcome: Option<ToManager>) {
-        let rest = Bytes::from(self.unadopted.remove(&attempt).unwrap_or_default());
-        let from = self.produced.get(&attempt).map_or(0, |bytes| bytes.saturating_sub(rest.len() as u64));
-        let rest = rest.slice(have.saturating_sub(from).min(rest.len() as u64) as usize..);
+    /// Sends the output that the adopting manager has not received, followed by the outcome if the attempt has
+    /// finished.
+    fn resend(&mut self, attempt: AttemptId, received_bytes: u64, outcome: Option<ToManager>) {
+        let unacked_output = Bytes::from(self.unadopted_output.remove(&attempt).unwrap_or_default());
+        let first_offset =
+            self.output_bytes.get(&attempt).map_or(0, |bytes| bytes.saturating_sub(unacked_output.len() as u64));
+        let unacked_output = unacked_output
+            .slice(received_bytes.saturating_sub(first_offset).min(unacked_output.len() as u64) as usize..);
         match outcome {
-            Some(outcome) => self.session.send_bulk(attempt.stream(), rest, encode(&outcome)),
-            None => self.session.send_chunk(attempt.stream(), rest),
+            Some(outcome) => self.session.send_bulk(attempt.stream_id(), unacked_output, encode(&outcome)),
+            None => self.session.send_chunk(attempt.stream_id(), unacked_output),
         }
     }
 
-    fn start(&mut self, attempt: AttemptId, task: TaskId, part: &Part) {
-        let (version, value) = parse_command(part);
-        let start = Start { agent: self.id, attempt, task, version, value, session_opened: self.session_opened };
-        let behavior = self.oracle.task_started(&start);
-        match inputs::read(&self.staged.remove(&attempt).unwrap_or_default()) {
+    fn start_command(&mut self, attempt: AttemptId, task: TaskId, payload: &TaskPayload) {
+        let (version, value) = parse_command(payload);
+        let start =
+            CommandStart { agent: self.id, attempt, task, version, value, session_opened_at: self.session_opened_at };
+        let behavior = self.oracle.record_task_start(&start);
+        match inputs::read(&self.staged_inputs.remove(&attempt).unwrap_or_default()) {
             Ok((files, stdin)) => self.oracle.check_inputs(task, files, &stdin),
-            Err(error) => self.oracle.fail(Rule::Files, format!("task {task} cannot read its inputs: {error}")),
+            Err(error) => self.oracle.fail(OracleRule::Files, format!("task {task} cannot read its inputs: {error}")),
         }
         self.tasks.insert(attempt, task);
         match self.scenario.job(task).kind {
@@ -410,60 +435,64 @@ impl Agent {
         }
     }
 
-    fn signal(&mut self, attempt: AttemptId, exit: Exit) {
-        let shutdown = self.tasks.get(&attempt).and_then(|task| self.scenario.job(*task).shutdown);
-        let delay = shutdown.filter(|_| exit == Exit::Success).unwrap_or_else(|| self.random.millis(1, 300));
-        self.oracle.progressed();
+    fn signal_command(&mut self, attempt: AttemptId, exit: CommandExit) {
+        let shutdown_delay = self.tasks.get(&attempt).and_then(|task| self.scenario.job(*task).shutdown_delay);
+        let delay =
+            shutdown_delay.filter(|_| exit == CommandExit::Success).unwrap_or_else(|| self.rng.millis_between(1, 300));
+        self.oracle.record_progress();
         self.commands.signal(attempt, exit, delay);
     }
 
     fn run_commands(&mut self) {
-        while let Some((attempt, action)) = self.commands.next_due() {
+        while let Some((attempt, action)) = self.commands.next_due_action() {
             match action {
-                Action::Write(bytes) => {
-                    *self.produced.entry(attempt).or_default() += bytes.len() as u64;
-                    match self.unadopted.get_mut(&attempt) {
-                        Some(rest) => rest.extend(bytes),
-                        None => self.session.send_chunk(attempt.stream(), bytes.into()),
+                CommandAction::Write(bytes) => {
+                    *self.output_bytes.entry(attempt).or_default() += bytes.len() as u64;
+                    match self.unadopted_output.get_mut(&attempt) {
+                        Some(unacked_output) => unacked_output.extend(bytes),
+                        None => self.session.send_chunk(attempt.stream_id(), bytes.into()),
                     }
                 }
-                Action::BecomeReady => {
-                    let endpoint = Endpoint { address: Ipv4Addr::LOCALHOST.into(), ports: Vec::new() };
-                    self.handle(Event::Ready { attempt, endpoint });
+                CommandAction::BecomeReady => {
+                    let endpoint = ServiceEndpoint { address: Ipv4Addr::LOCALHOST.into(), ports: Vec::new() };
+                    self.handle(AgentEvent::ReplicaReady { attempt, endpoint });
                 }
-                Action::Exit(exit, end) => {
-                    self.oracle.task_exited(attempt, exit);
-                    if let Some(task) = self.tasks.remove(&attempt).filter(|task| self.scenario.task(*task).warns) {
+                CommandAction::Exit(exit, completion) => {
+                    self.oracle.record_task_exit(attempt, exit);
+                    if let Some(task) =
+                        self.tasks.remove(&attempt).filter(|task| self.scenario.task(*task).emits_warning)
+                    {
                         let message = ToManager::Warning { text: format!("task {task} skipped a file") };
-                        self.handle(Event::Notice { attempt, message });
+                        self.handle(AgentEvent::Notice { attempt, message });
                     }
-                    self.handle(Event::Computed { attempt, end });
+                    self.handle(AgentEvent::AttemptFinished { attempt, completion });
                 }
             }
         }
     }
 }
 
-impl Drop for Agent {
-    /// The agent's watcher kills all commands, however the agent exits.
+impl Drop for SimAgent {
+    /// Records the exit, which also stops all commands: the real agent's watcher process kills them on any exit.
     fn drop(&mut self) {
-        let end = match self.end {
-            Some(AgentEnd::Dismissed) if self.is_cut_off => AgentEnd::CutOff,
-            end => end.unwrap_or(AgentEnd::Killed),
+        let exit_cause = match self.exit_cause {
+            Some(AgentExitCause::ShutDown) if self.may_be_marked_unhealthy => AgentExitCause::ShutDownAfterPartition,
+            exit_cause => exit_cause.unwrap_or(AgentExitCause::Killed),
         };
-        self.oracle.agent_exited(self.id, end);
+        self.oracle.record_agent_exit(self.id, exit_cause);
     }
 }
 
-async fn transfer(connection: Option<&mut Connection>, buffer: &mut [u8]) -> Wakeup {
-    let Some(Connection { socket, unsent, .. }) = connection else { return std::future::pending().await };
+async fn read_or_write(connection: Option<&mut SimConnection>, buffer: &mut [u8]) -> AgentWakeup {
+    let Some(SimConnection { socket, send_buffer, .. }) = connection else { return std::future::pending().await };
     tokio::select! {
-        read = socket.reader.read(buffer) => match read {
-            Ok(length @ 1..) => Wakeup::Read(length),
-            _ => Wakeup::Disconnected,
+        read_result = socket.reader.read(buffer) => match read_result {
+            Ok(length @ 1..) => AgentWakeup::Read(length),
+            _ => AgentWakeup::Disconnected,
         },
-        // After a failed write the reader still delivers what was sent before the peer closed the connection.
-        Ok(length) = socket.writer.write(unsent), if !unsent.is_empty() => Wakeup::Wrote(length),
+        // Ignore write errors: the reader must still deliver the data that the peer sent before it closed the
+        // connection.
+        Ok(length) = socket.writer.write(send_buffer), if !send_buffer.is_empty() => AgentWakeup::Wrote(length),
     }
 }
 

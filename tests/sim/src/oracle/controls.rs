@@ -1,4 +1,4 @@
-//! Rules about the user's changes to a running batch.
+//! Tracks control requests, such as pause, drain and retry, and checks that they take effect.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,94 +7,103 @@ use titan_platform::sync::lock;
 use titan_proto::id::TaskId;
 use tokio::time::Instant;
 
-use super::{History, Oracle, Start};
-use crate::scenario::{Hold, MachineId};
+use super::{CommandStart, Oracle, OracleHistory};
+use crate::scenario::{MachineId, SchedulingHold};
 
-/// Time in which an acknowledged hold must reach the agents if nothing fails.
-const GRACE: Duration = Duration::from_millis(1_500);
+/// Time within which an acknowledged hold must reach the agents in the absence of faults.
+const HOLD_GRACE_PERIOD: Duration = Duration::from_millis(1_500);
 
 #[derive(Default)]
-pub(super) struct Controls {
-    requested: BTreeSet<Hold>,
-    acknowledged: BTreeMap<Hold, Instant>,
-    /// True once a release was requested. Its client may have been killed, so it may take effect at any time.
-    is_released: bool,
-    /// Number of retry requests. Each gives a failed task all of its attempts again, once.
-    pub(super) retries: u32,
-    /// Number of these requests that were committed or refused.
-    pub(super) answered_retries: u32,
-    /// True once the added values must run. Before that, they may.
+pub(super) struct ControlHistory {
+    requested_holds: BTreeSet<SchedulingHold>,
+    acked_holds: BTreeMap<SchedulingHold, Instant>,
+    /// True once a release has been requested. The client may have been killed, so the release may take effect at any
+    /// time.
+    is_release_requested: bool,
+    /// Number of retry requests. Each request resets a failed task's attempt budget once.
+    pub(super) retry_requests: u32,
+    /// Number of retry requests that were committed or rejected.
+    pub(super) retry_responses: u32,
+    /// True once an `AddValues` request has been acknowledged, after which the added tasks must run. Until then,
+    /// running them is optional.
     pub(super) has_added_values: bool,
-    /// Hosts that were declared dead, with the number of agents that had started by then.
-    declared_dead: BTreeMap<MachineId, usize>,
+    /// Hosts that the user declared dead, each with the total number of agents that had started at that time.
+    dead_hosts: BTreeMap<MachineId, usize>,
 }
 
-impl Controls {
+impl ControlHistory {
     pub(super) fn may_be_cancelled(&self, task: TaskId) -> bool {
-        self.requested.contains(&Hold::Cancel(task))
+        self.requested_holds.contains(&SchedulingHold::Cancel(task))
     }
 
     pub(super) fn is_cancelled(&self, task: TaskId) -> bool {
-        self.acknowledged.contains_key(&Hold::Cancel(task))
+        self.acked_holds.contains_key(&SchedulingHold::Cancel(task))
     }
 
     pub(super) fn may_be_drained(&self, machine: MachineId) -> bool {
-        self.requested.contains(&Hold::Drain(machine))
+        self.requested_holds.contains(&SchedulingHold::Drain(machine))
     }
 
-    /// True if the agent started after the user saw its host switched off, so that declaring it dead was a mistake.
-    pub(super) fn is_wrongly_declared_dead(&self, machine: MachineId, agent: usize) -> bool {
-        self.declared_dead.get(&machine).is_some_and(|agents| agent >= *agents)
+    /// Returns true if the agent started after the user declared its host dead, which means that the host was in fact
+    /// alive.
+    pub(super) fn is_wrongly_declared_dead(&self, machine: MachineId, agent_index: usize) -> bool {
+        self.dead_hosts.get(&machine).is_some_and(|agent_count| agent_index >= *agent_count)
     }
 }
 
 impl Oracle {
-    pub(crate) fn hold_requested(&self, hold: Hold) {
-        lock(&self.history).controls.requested.insert(hold);
+    pub(crate) fn record_hold_request(&self, hold: SchedulingHold) {
+        lock(&self.history).controls.requested_holds.insert(hold);
     }
 
-    pub(crate) fn hold_acknowledged(&self, hold: Hold) {
-        lock(&self.history).controls.acknowledged.entry(hold).or_insert_with(Instant::now);
+    pub(crate) fn record_hold_ack(&self, hold: SchedulingHold) {
+        lock(&self.history).controls.acked_holds.entry(hold).or_insert_with(Instant::now);
     }
 
-    /// Returns the hosts that may be drained, or `None` if nothing may need a release.
-    pub(crate) fn release_requested(&self) -> Option<Vec<MachineId>> {
+    /// Records a request to lift all pauses and drains, and returns the hosts that may need to be undrained.
+    ///
+    /// Returns `None` if no pause or drain was ever requested.
+    pub(crate) fn record_release_request(&self) -> Option<Vec<MachineId>> {
         let controls = &mut lock(&self.history).controls;
-        let drained: Vec<MachineId> = self.scenario.machines().filter(|it| controls.may_be_drained(*it)).collect();
-        let is_needed = !drained.is_empty() || controls.requested.contains(&Hold::Pause);
-        controls.is_released |= is_needed;
-        is_needed.then_some(drained)
+        let drained_hosts: Vec<MachineId> =
+            self.scenario.machines().filter(|machine| controls.may_be_drained(*machine)).collect();
+        let is_needed = !drained_hosts.is_empty() || controls.requested_holds.contains(&SchedulingHold::Pause);
+        controls.is_release_requested |= is_needed;
+        is_needed.then_some(drained_hosts)
     }
 
-    pub(crate) fn retry_requested(&self) {
-        lock(&self.history).controls.retries += 1;
+    pub(crate) fn record_retry_request(&self) {
+        lock(&self.history).controls.retry_requests += 1;
     }
 
-    pub(crate) fn retry_answered(&self) {
-        lock(&self.history).controls.answered_retries += 1;
+    pub(crate) fn record_retry_response(&self) {
+        lock(&self.history).controls.retry_responses += 1;
     }
 
-    pub(crate) fn addition_acknowledged(&self) {
+    pub(crate) fn record_add_values_ack(&self) {
         lock(&self.history).controls.has_added_values = true;
     }
 
-    pub(crate) fn down_requested(&self, machine: MachineId) {
+    pub(crate) fn record_down_request(&self, machine: MachineId) {
         let mut history = lock(&self.history);
-        let agents = history.agents.len();
-        history.controls.declared_dead.entry(machine).or_insert(agents);
-        history.controls.requested.insert(Hold::Drain(machine));
+        let agent_count = history.agents.len();
+        history.controls.dead_hosts.entry(machine).or_insert(agent_count);
+        history.controls.requested_holds.insert(SchedulingHold::Drain(machine));
     }
 }
 
-impl History {
-    /// Returns the hold that forbids the start of a task on a machine.
-    pub(super) fn violated_hold(&self, start: &Start, machine: MachineId) -> Option<Hold> {
-        let released = [Hold::Pause, Hold::Drain(machine)].into_iter().filter(|_| !self.controls.is_released);
-        released.chain([Hold::Cancel(start.task)]).find(|hold| {
-            self.controls
-                .acknowledged
-                .get(hold)
-                .is_some_and(|at| start.session_opened > *at || (at.elapsed() > GRACE && self.is_calm_since(*at)))
+impl OracleHistory {
+    /// Returns the acknowledged hold, if any, that forbids this start on `machine`.
+    pub(super) fn violated_hold(&self, start: &CommandStart, machine: MachineId) -> Option<SchedulingHold> {
+        let releasable_holds = [SchedulingHold::Pause, SchedulingHold::Drain(machine)]
+            .into_iter()
+            .filter(|_| !self.controls.is_release_requested);
+        // A hold is binding if this manager connected after the ack, or if the grace period has passed without faults.
+        releasable_holds.chain([SchedulingHold::Cancel(start.task)]).find(|hold| {
+            self.controls.acked_holds.get(hold).is_some_and(|acked_at| {
+                start.session_opened_at > *acked_at
+                    || (acked_at.elapsed() > HOLD_GRACE_PERIOD && self.is_stable_since(*acked_at))
+            })
         })
     }
 }

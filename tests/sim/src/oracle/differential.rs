@@ -1,76 +1,79 @@
-//! Compares a run whose manager changed with a run of the same batch that had only one.
+//! Compares a run with manager changes against a baseline run of the same batch with a single manager.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 
-use titan_manager::Verdict;
+use titan_manager::BatchCompletion;
 use titan_platform::sync::lock;
 
 use super::Oracle;
-use crate::outcome::Rule;
+use crate::outcome::OracleRule;
 
-/// Everything about a finished batch that must not depend on its managers.
-pub(crate) struct Observation {
-    /// Number of starts, signals and exits of commands.
+/// The observable results of a finished batch, which must not depend on manager changes.
+pub(crate) struct BatchObservation {
+    /// Total number of command starts, signals and exits.
     pub(crate) progress: u64,
-    /// Values by what they describe.
+    /// Formatted values, keyed by a description such as "state of task 0".
     facts: BTreeMap<String, String>,
 }
 
 impl Oracle {
-    /// Records a start, signal or exit of a command.
-    pub(crate) fn progressed(&self) {
+    /// Records that a command started, was signaled or exited.
+    pub(crate) fn record_progress(&self) {
         self.progress.send_modify(|progress| *progress += 1);
     }
 
-    pub(crate) async fn progress_reaches(&self, target: u64) {
+    pub(crate) async fn wait_for_progress(&self, target: u64) {
         let _ = self.progress.subscribe().wait_for(|progress| *progress >= target).await;
     }
 
-    pub(crate) fn warned(&self, warning: String) {
+    pub(crate) fn record_warning(&self, warning: String) {
         tracing::info!("warning: {warning}");
         lock(&self.history).warnings.insert(warning);
     }
 
-    pub(crate) fn concluded(&self, verdict: Verdict, exit_code: u8) {
-        lock(&self.history).conclusion = Some((verdict, exit_code));
+    pub(crate) fn record_batch_exit(&self, completion: BatchCompletion, exit_code: u8) {
+        lock(&self.history).batch_exit = Some((completion, exit_code));
     }
 
-    pub(crate) fn observation(&self) -> Observation {
+    pub(crate) fn observation(&self) -> BatchObservation {
         let history = lock(&self.history);
         let mut facts = BTreeMap::new();
-        let mut add = |subject: String, value: &dyn Debug| facts.insert(subject, format!("{value:?}"));
+        let mut add_fact = |subject: String, value: &dyn Debug| facts.insert(subject, format!("{value:?}"));
         let digest = |bytes: &[u8]| (bytes.len(), crc32fast::hash(bytes));
         for task in self.tasks() {
-            add(format!("executions of task {task}"), &Vec::from_iter(history.executions_of(task).map(|it| it.exit)));
-            add(format!("state of task {task}"), &history.delivered.get(&task).map(|report| report.state));
+            add_fact(
+                format!("executions of task {task}"),
+                &Vec::from_iter(history.executions_of(task).map(|execution| execution.exit)),
+            );
+            add_fact(format!("state of task {task}"), &history.deliveries.get(&task).map(|delivery| delivery.state));
         }
-        for (task, output) in &history.printed {
-            add(format!("length and CRC of the output of task {task}"), &digest(output));
+        for (task, output) in &history.printed_output {
+            add_fact(format!("length and CRC of the output of task {task}"), &digest(output));
         }
         for job in (0..self.scenario.jobs.len() as u32).filter(|_| self.scenario.keeps_order) {
             let order = history.print_order.iter().filter(|task| task.job.0 == job).map(|task| task.index);
-            add(format!("order of the output of job {job}"), &Vec::from_iter(order));
+            add_fact(format!("order of the output of job {job}"), &Vec::from_iter(order));
         }
         for (path, content) in self.project.read_all() {
-            add(format!("length and CRC of {path}"), &digest(&content));
+            add_fact(format!("length and CRC of {path}"), &digest(&content));
         }
         for warning in &history.warnings {
-            add(format!("warning '{warning}'"), &format_args!("shown"));
+            add_fact(format!("warning '{warning}'"), &format_args!("shown"));
         }
-        add("verdict and exit code".to_owned(), &history.conclusion);
-        Observation { progress: *self.progress.borrow(), facts }
+        add_fact("verdict and exit code".to_owned(), &history.batch_exit);
+        BatchObservation { progress: *self.progress.borrow(), facts }
     }
 
-    pub(crate) fn compare(&self, expected: &Observation) {
-        self.count("compared with a baseline");
+    pub(crate) fn compare_with_baseline(&self, expected: &BatchObservation) {
+        self.count_event("compared with a baseline");
         let actual = self.observation();
         let subjects: BTreeSet<&String> = expected.facts.keys().chain(actual.facts.keys()).collect();
         for subject in subjects {
             let [expected, actual] =
-                [expected, &actual].map(|run| run.facts.get(subject).map_or("missing", String::as_str));
+                [expected, &actual].map(|observation| observation.facts.get(subject).map_or("missing", String::as_str));
             if expected != actual {
-                self.fail(Rule::Difference, format!("{subject}: {actual}, but {expected} with one manager"));
+                self.fail(OracleRule::Difference, format!("{subject}: {actual}, but {expected} with one manager"));
             }
         }
     }

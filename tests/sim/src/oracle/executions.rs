@@ -1,39 +1,40 @@
-//! Rules about what runs on the agents: no overlap, no needless rerun, and requests take effect.
+//! Checks the commands that agents run: attempts do not overlap, tasks are not rerun without cause, and requests take
+//! effect.
 
 use std::time::Duration;
 
-use titan_manager::Lifecycle;
+use titan_manager::TaskLifecycle;
 use titan_platform::sync::lock;
 use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
-use titan_random::Random;
+use titan_random::SeededRng;
 use tokio::time::Instant;
 use tracing::info;
 
-use super::{History, Oracle};
-use crate::outcome::Rule;
-use crate::project::{output_path, value_of};
-use crate::scenario::{Barrier, JobKind, MachineId};
+use super::{Oracle, OracleHistory};
+use crate::outcome::OracleRule;
+use crate::project::{output_path, task_value};
+use crate::scenario::{JobKind, MachineId, StartBarrier};
 
-/// Time in which an acknowledged cancel must stop all tasks if nothing fails.
-const CANCEL_GRACE: Duration = Duration::from_millis(1_500);
+/// Time within which an acknowledged cancellation must stop all tasks in the absence of faults.
+const CANCEL_GRACE_PERIOD: Duration = Duration::from_millis(1_500);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct AgentId(usize);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum AgentEnd {
+pub(crate) enum AgentExitCause {
     /// A fault killed the agent or its host.
     Killed,
     LeaseExpired,
-    /// A manager made the agent exit after its host had been unreachable for longer than `unhealthy_after`.
-    CutOff,
-    /// A manager made the agent exit.
-    Dismissed,
+    /// A manager shut the agent down after its host had been unreachable for longer than `unhealthy_after`.
+    ShutDownAfterPartition,
+    /// A manager shut the agent down for any other reason.
+    ShutDown,
 }
 
 /// How a command exits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Exit {
+pub(crate) enum CommandExit {
     Success,
     Failure,
     Stopped,
@@ -41,239 +42,277 @@ pub(crate) enum Exit {
 
 /// The start of a command on an agent.
 #[derive(Debug, Clone)]
-pub(crate) struct Start {
+pub(crate) struct CommandStart {
     pub(crate) agent: AgentId,
     pub(crate) attempt: AttemptId,
     pub(crate) task: TaskId,
-    /// The arguments of the command.
+    /// The command's first argument.
     pub(crate) version: u32,
+    /// The command's second argument.
     pub(crate) value: String,
-    /// When the manager that started the command first connected to this agent.
-    pub(crate) session_opened: Instant,
+    /// Time at which the manager that started the command first connected to this agent.
+    pub(crate) session_opened_at: Instant,
 }
 
-/// What one execution of a command does. The bytes differ between executions, so a mixture is detected.
+/// The behavior of one execution of a command.
+///
+/// Each execution writes different bytes, so the oracle can detect output that mixes several attempts.
 #[derive(Clone)]
-pub(crate) struct Behavior {
-    /// How it exits unless it is stopped.
-    pub(crate) exit: Exit,
+pub(crate) struct CommandBehavior {
+    /// How the command exits unless it is stopped.
+    pub(crate) exit: CommandExit,
     pub(crate) output: Vec<u8>,
-    /// The path and the content of the file that it leaves if it succeeds.
-    pub(crate) file: Option<(String, Vec<u8>)>,
+    /// The path and content of the file that the command writes if it succeeds.
+    pub(crate) output_file: Option<(String, Vec<u8>)>,
 }
 
 pub(super) struct AgentRecord {
     machine: MachineId,
     has_session: bool,
-    end: Option<AgentEnd>,
+    exit_cause: Option<AgentExitCause>,
 }
 
-pub(super) struct Execution {
-    pub(super) start: Start,
-    pub(super) behavior: Behavior,
-    pub(super) started: Instant,
-    pub(super) exited: Option<Instant>,
-    pub(super) exit: Option<Exit>,
-    /// Whether a manager has told the agent to drop the attempt.
-    is_dropped: bool,
-    /// When the agent was told that the outcome is recorded.
-    pub(super) acknowledged: Option<Instant>,
+pub(super) struct ExecutionRecord {
+    pub(super) start: CommandStart,
+    pub(super) behavior: CommandBehavior,
+    pub(super) started_at: Instant,
+    pub(super) exited_at: Option<Instant>,
+    pub(super) exit: Option<CommandExit>,
+    /// True if a manager has instructed the agent to discard the attempt.
+    is_discarded: bool,
+    /// Time at which the agent received the manager's acknowledgment of the outcome.
+    pub(super) acked_at: Option<Instant>,
 }
 
 impl Oracle {
-    pub(crate) fn agent_started(&self, machine: MachineId) -> AgentId {
+    pub(crate) fn record_agent_start(&self, machine: MachineId) -> AgentId {
         let agents = &mut lock(&self.history).agents;
-        agents.push(AgentRecord { machine, has_session: false, end: None });
+        agents.push(AgentRecord { machine, has_session: false, exit_cause: None });
         AgentId(agents.len() - 1)
     }
 
-    pub(crate) fn manager_connected(&self, agent: AgentId, epoch: Epoch) {
+    pub(crate) fn record_session_start(&self, agent: AgentId, epoch: Epoch) {
         let mut history = lock(&self.history);
         history.agents[agent.0].has_session = true;
-        history.epoch = history.epoch.max(epoch);
+        history.max_epoch = history.max_epoch.max(epoch);
     }
 
     /// Returns the machine of a running agent that has had a session.
-    pub(crate) fn agent_in_session(&self) -> Option<MachineId> {
+    pub(crate) fn find_agent_with_session(&self) -> Option<MachineId> {
         lock(&self.history)
             .agents
             .iter()
-            .find(|agent| agent.has_session && agent.end.is_none())
+            .find(|agent| agent.has_session && agent.exit_cause.is_none())
             .map(|agent| agent.machine)
     }
 
-    pub(crate) fn agent_exited(&self, agent: AgentId, end: AgentEnd) {
+    pub(crate) fn record_agent_exit(&self, agent: AgentId, exit_cause: AgentExitCause) {
         let mut history = lock(&self.history);
         let machine = history.agents[agent.0].machine;
-        info!(?machine, ?end, "agent exited");
-        history.agents[agent.0].end = Some(end);
-        let mut executions = history.executions.values_mut().filter(|it| it.start.agent == agent).peekable();
-        let has_worked = executions.peek().is_some();
-        executions.for_each(|execution| execution.exit = execution.exit.or(Some(Exit::Stopped)));
-        if end == AgentEnd::LeaseExpired {
-            self.count("agent: lease expired");
-            if has_worked && history.disturbed_until.is_none() {
-                self.fail(Rule::Leftover, format!("the agent on {machine:?} was abandoned although nothing failed"));
+        info!(?machine, ?exit_cause, "agent exited");
+        history.agents[agent.0].exit_cause = Some(exit_cause);
+        let mut executions =
+            history.executions.values_mut().filter(|execution| execution.start.agent == agent).peekable();
+        let has_run_tasks = executions.peek().is_some();
+        executions.for_each(|execution| execution.exit = execution.exit.or(Some(CommandExit::Stopped)));
+        if exit_cause == AgentExitCause::LeaseExpired {
+            self.count_event("agent: lease expired");
+            if has_run_tasks && history.disrupted_until.is_none() {
+                self.fail(
+                    OracleRule::Leftover,
+                    format!("the agent on {machine:?} was abandoned although nothing failed"),
+                );
             }
         }
     }
 
-    /// Checks and records a start.
-    pub(crate) fn task_started(&self, start: &Start) -> Behavior {
-        let Start { attempt, task, version, .. } = *start;
+    /// Checks and records the start of a command, and returns how the command must behave.
+    pub(crate) fn record_task_start(&self, start: &CommandStart) -> CommandBehavior {
+        let CommandStart { attempt, task, version, .. } = *start;
         info!(%task, %attempt, version, "task started");
         let mut history = lock(&self.history);
-        if let Err((rule, problem)) = self.check_start(&history, start) {
-            self.fail(rule, format!("task {task} started as attempt {attempt}, but {problem}"));
+        if let Err((rule, reason)) = self.check_start(&history, start) {
+            self.fail(rule, format!("task {task} started as attempt {attempt}, but {reason}"));
         }
-        self.count(if history.executions_of(task).next().is_some() { "task: restarted" } else { "task: started" });
-        self.check_waits(&history, task);
-        self.progressed();
+        self.count_event(if history.executions_of(task).next().is_some() {
+            "task: restarted"
+        } else {
+            "task: started"
+        });
+        self.check_delays(&history, task);
+        self.record_progress();
         let behavior = self.next_behavior(&history, task);
-        let execution = Execution {
+        let execution = ExecutionRecord {
             start: start.clone(),
             behavior: behavior.clone(),
-            started: Instant::now(),
-            exited: None,
+            started_at: Instant::now(),
+            exited_at: None,
             exit: None,
-            is_dropped: false,
-            acknowledged: None,
+            is_discarded: false,
+            acked_at: None,
         };
         history.executions.insert(attempt, execution);
         behavior
     }
 
-    /// The behavior depends on the earlier executions and not on the attempt's ID, which differs between managers.
-    fn next_behavior(&self, history: &History, task: TaskId) -> Behavior {
+    /// Generates the behavior of a task's next execution.
+    ///
+    /// It depends on the earlier executions rather than on the attempt ID, which differs between managers.
+    fn next_behavior(&self, history: &OracleHistory, task: TaskId) -> CommandBehavior {
         let plan = self.scenario.task(task);
-        let earlier = history.executions_of(task).count() as u64;
-        let mut random = Random::new((u64::from(task.job.0) << 48) | (u64::from(task.index) << 32) | earlier);
-        Behavior {
-            exit: if history.failures(task) < plan.failures { Exit::Failure } else { Exit::Success },
-            output: random.bytes(plan.output_bytes),
-            file: self
+        let execution_count = history.executions_of(task).count() as u64;
+        let mut rng = SeededRng::new((u64::from(task.job.0) << 48) | (u64::from(task.index) << 32) | execution_count);
+        CommandBehavior {
+            exit: if history.failure_count(task) < plan.failure_count {
+                CommandExit::Failure
+            } else {
+                CommandExit::Success
+            },
+            output: rng.bytes(plan.output_bytes),
+            output_file: self
                 .scenario
                 .job(task)
                 .files
                 .has_output()
-                .then(|| (output_path(task), random.bytes(plan.file_bytes))),
+                .then(|| (output_path(task), rng.bytes(plan.file_bytes))),
         }
     }
 
-    fn check_start(&self, history: &History, start: &Start) -> Result<(), (Rule, String)> {
+    fn check_start(&self, history: &OracleHistory, start: &CommandStart) -> Result<(), (OracleRule, String)> {
         let job = self.scenario.job(start.task);
         if history.executions.contains_key(&start.attempt) {
-            return Err((Rule::Rerun, "that attempt has run before".to_owned()));
+            return Err((OracleRule::Rerun, "that attempt has run before".to_owned()));
         }
-        if !job.source.is_split() && start.value != value_of(start.task.index) {
-            return Err((Rule::Output, format!("it has the value '{}'", start.value)));
+        if !job.source.is_split() && start.value != task_value(start.task.index) {
+            return Err((OracleRule::Output, format!("it has the value '{}'", start.value)));
         }
-        if let Some(cancelled) = history.cancel_acknowledged
-            && (start.session_opened > cancelled || history.is_cancel_overdue())
+        if let Some(acked_at) = history.cancel_acked_at
+            && (start.session_opened_at > acked_at || history.is_cancel_overdue())
         {
-            return Err((Rule::Cancel, format!("a cancel was acknowledged {:?} ago", cancelled.elapsed())));
+            return Err((OracleRule::Cancel, format!("a cancel was acknowledged {:?} ago", acked_at.elapsed())));
         }
         if let Some(hold) =
             history.violated_hold(start, history.machine_of(start)).filter(|_| job.kind != JobKind::Service)
         {
-            return Err((Rule::Control, format!("{hold:?} was acknowledged")));
+            return Err((OracleRule::Control, format!("{hold:?} was acknowledged")));
         }
-        let has_succeeded = |task| history.executions_of(task).any(|it| it.exit == Some(Exit::Success));
-        if let Some(after) = job.after.filter(|after| self.scenario.jobs[*after].kind != JobKind::Service)
-            && let Some(missing) = self.tasks_of(after).find(|task| !has_succeeded(*task))
+        let has_succeeded =
+            |task| history.executions_of(task).any(|execution| execution.exit == Some(CommandExit::Success));
+        if let Some(dependency) =
+            job.dependency.filter(|dependency| self.scenario.jobs[*dependency].kind != JobKind::Service)
+            && let Some(unfinished_task) = self.tasks_of(dependency).find(|task| !has_succeeded(*task))
         {
-            return Err((Rule::Dependency, format!("task {missing} has not succeeded")));
+            return Err((OracleRule::Dependency, format!("task {unfinished_task} has not succeeded")));
         }
         let may_overlap = job.kind == JobKind::Idempotent || (job.kind == JobKind::Service && job.tasks.len() > 1);
         if !may_overlap
-            && let Some(running) =
-                history.executions_of(start.task).find(|it| it.exit.is_none() && !history.is_disowned(it))
+            && let Some(running_execution) = history
+                .executions_of(start.task)
+                .find(|execution| execution.exit.is_none() && !history.is_on_host_declared_dead(execution))
         {
-            return Err((Rule::Overlap, format!("attempt {} is still running", running.start.attempt)));
+            return Err((OracleRule::Overlap, format!("attempt {} is still running", running_execution.start.attempt)));
         }
-        let mut unexcused = history.executions_of(start.task).filter(|earlier| !history.is_excused(earlier));
-        let needless = match job.kind {
+        // Look for an earlier execution that makes this rerun illegal. Executions with a lost outcome never do.
+        let mut intact_executions =
+            history.executions_of(start.task).filter(|execution| !history.is_outcome_lost(execution));
+        let blocking_execution = match job.kind {
             JobKind::SideEffects => {
-                let mut retries = 0..job.retries + history.controls.retries * (job.retries + 1);
-                unexcused.find(|earlier| earlier.exit != Some(Exit::Failure) || retries.next().is_none())
+                let mut retry_budget = 0..job.retries + history.controls.retry_requests * (job.retries + 1);
+                intact_executions
+                    .find(|execution| execution.exit != Some(CommandExit::Failure) || retry_budget.next().is_none())
             }
-            // Titan may replace these as soon as a host is silent, or speculatively.
+            // Titan may rerun these tasks speculatively, or as soon as their host stops responding.
             JobKind::Idempotent => None,
-            JobKind::Service if may_overlap && history.disturbed_until.is_some() => None,
+            JobKind::Service if may_overlap && history.disrupted_until.is_some() => None,
             JobKind::Service => {
-                let last = history.executions_of(start.task).last();
-                // A detach moves replicas off the hosts that it leaves out, and so does a drain, by stopping them gracefully.
-                let is_moved = |last: &Execution| {
-                    let is_drained = history.controls.may_be_drained(history.machine_of(&last.start));
-                    (history.is_detach_requested || is_drained) && last.exit == Some(Exit::Success)
+                let previous = history.executions_of(start.task).last();
+                // A drain, or a detach that excludes the host, moves a replica by stopping it gracefully and starting
+                // it elsewhere.
+                let is_moved = |previous: &ExecutionRecord| {
+                    let is_drained = history.controls.may_be_drained(history.machine_of(&previous.start));
+                    (history.is_detach_requested || is_drained) && previous.exit == Some(CommandExit::Success)
                 };
-                last.filter(|last| last.start.version == start.version && !history.is_excused(last) && !is_moved(last))
-                    .filter(|last| !self.was_stopped_early(history, last))
+                previous
+                    .filter(|previous| {
+                        previous.start.version == start.version
+                            && !history.is_outcome_lost(previous)
+                            && !is_moved(previous)
+                    })
+                    .filter(|previous| !self.was_stopped_early(history, previous))
             }
         };
-        needless.map_or(Ok(()), |Execution { start, exit, .. }| {
+        blocking_execution.map_or(Ok(()), |ExecutionRecord { start, exit, .. }| {
             let machine = history.agents[start.agent.0].machine;
-            Err((Rule::Rerun, format!("attempt {} on {machine:?} ({exit:?}) was not lost", start.attempt)))
+            Err((OracleRule::Rerun, format!("attempt {} on {machine:?} ({exit:?}) was not lost", start.attempt)))
         })
     }
 
-    /// True if a full project disk has interrupted the batch, which stopped this replica before all tasks had run. Unlike other
-    /// interruptions, that one lets the running tasks finish, so it excuses none of them.
-    fn was_stopped_early(&self, history: &History, replica: &Execution) -> bool {
+    /// Returns true if `replica` was stopped before all tasks had run, because a full project disk interrupted the
+    /// batch.
+    ///
+    /// Unlike other interruptions, a full project disk lets running tasks finish, so it does not justify rerunning
+    /// them.
+    fn was_stopped_early(&self, history: &OracleHistory, replica: &ExecutionRecord) -> bool {
         let is_unfinished = |task: TaskId| {
             self.scenario.job(task).kind != JobKind::Service
-                && history.delivered.get(&task).is_some_and(|report| report.state == Lifecycle::Cancelled)
-                && history.executions_of(task).all(|it| it.exit != Some(Exit::Success) || history.is_excused(it))
+                && history.deliveries.get(&task).is_some_and(|delivery| delivery.state == TaskLifecycle::Cancelled)
+                && history
+                    .executions_of(task)
+                    .all(|execution| execution.exit != Some(CommandExit::Success) || history.is_outcome_lost(execution))
         };
-        replica.exit == Some(Exit::Success)
-            && history.project_disk_filled.is_some_and(|at| Some(at) <= replica.exited)
-            && history.interruptions.last().is_some_and(|it| Some(it.since) >= replica.exited)
+        replica.exit == Some(CommandExit::Success)
+            && history.project_disk_filled_at.is_some_and(|filled_at| Some(filled_at) <= replica.exited_at)
+            && history
+                .interruptions
+                .last()
+                .is_some_and(|interruption| Some(interruption.started_at) >= replica.exited_at)
             && self.tasks().any(is_unfinished)
     }
 
-    pub(crate) fn task_exited(&self, attempt: AttemptId, exit: Exit) {
+    pub(crate) fn record_task_exit(&self, attempt: AttemptId, exit: CommandExit) {
         let mut history = lock(&self.history);
         let is_overdue = history.is_cancel_overdue();
         let execution = history.executions.get_mut(&attempt).expect("only started commands exit");
         let task = execution.start.task;
         info!(%task, %attempt, ?exit, "task exited");
         execution.exit = Some(exit);
-        execution.exited = Some(Instant::now());
-        self.progressed();
+        execution.exited_at = Some(Instant::now());
+        self.record_progress();
         if is_overdue {
-            self.fail(Rule::Cancel, format!("task {task} kept running after a cancel was acknowledged"));
+            self.fail(OracleRule::Cancel, format!("task {task} kept running after a cancel was acknowledged"));
         }
     }
 
-    pub(crate) fn acknowledged(&self, attempt: AttemptId) {
+    pub(crate) fn record_outcome_ack(&self, attempt: AttemptId) {
         if let Some(execution) = lock(&self.history).executions.get_mut(&attempt) {
-            execution.acknowledged.get_or_insert_with(Instant::now);
+            execution.acked_at.get_or_insert_with(Instant::now);
         }
     }
 
-    pub(crate) fn dropped(&self, attempt: AttemptId) {
+    pub(crate) fn record_discard(&self, attempt: AttemptId) {
         if let Some(execution) = lock(&self.history).executions.get_mut(&attempt) {
-            execution.is_dropped = true;
+            execution.is_discarded = true;
         }
     }
 
-    pub(crate) fn is_open(&self, barrier: Barrier) -> bool {
+    pub(crate) fn is_barrier_open(&self, barrier: StartBarrier) -> bool {
         let history = lock(&self.history);
         match barrier {
-            Barrier::Started(tasks) => history.executions.len() >= tasks,
-            Barrier::Recorded(task) => history.executions_of(task).any(|execution| execution.is_dropped),
-            Barrier::Forever => false,
+            StartBarrier::Started(count) => history.executions.len() >= count,
+            StartBarrier::Recorded(task) => history.executions_of(task).any(|execution| execution.is_discarded),
+            StartBarrier::Forever => false,
         }
     }
 
-    /// Returns a replica that does not run exactly once, in the last acknowledged version.
-    pub(crate) fn unsettled_replica(&self) -> Option<TaskId> {
+    /// Returns a replica that is missing, runs more than once, or runs an outdated version.
+    pub(crate) fn find_outdated_replica(&self) -> Option<TaskId> {
         let history = lock(&self.history);
         let is_current =
             |version| version == history.acknowledged_version || history.pending_versions.contains(&version);
         self.tasks().find(|task| {
-            let running: Vec<_> = history.executions_of(*task).filter(|it| it.exit.is_none()).collect();
-            !matches!(running[..], [only] if is_current(only.start.version))
+            let running_executions: Vec<_> =
+                history.executions_of(*task).filter(|execution| execution.exit.is_none()).collect();
+            !matches!(running_executions[..], [execution] if is_current(execution.start.version))
         })
     }
 
@@ -286,35 +325,38 @@ impl Oracle {
     }
 }
 
-impl History {
-    pub(super) fn failures(&self, task: TaskId) -> u32 {
-        self.executions_of(task).filter(|execution| execution.exit == Some(Exit::Failure)).count() as u32
+impl OracleHistory {
+    pub(super) fn failure_count(&self, task: TaskId) -> u32 {
+        self.executions_of(task).filter(|execution| execution.exit == Some(CommandExit::Failure)).count() as u32
     }
 
-    /// True if the outcome of an execution was lost with its agent, or dropped because the batch was interrupted.
-    pub(super) fn is_excused(&self, execution: &Execution) -> bool {
-        let Execution { start, acknowledged, .. } = execution;
-        let has_failed = match self.agents[start.agent.0].end {
-            Some(AgentEnd::Killed | AgentEnd::LeaseExpired) => true,
-            // A detach does not wait for the lease of an unreachable host that it leaves out.
-            Some(AgentEnd::CutOff) => self.is_detach_requested,
-            Some(AgentEnd::Dismissed) | None => false,
+    /// Returns true if the outcome of `execution` was lost with its agent or discarded by an interruption, which
+    /// justifies a rerun.
+    pub(super) fn is_outcome_lost(&self, execution: &ExecutionRecord) -> bool {
+        let ExecutionRecord { start, acked_at, .. } = execution;
+        let has_agent_failed = match self.agents[start.agent.0].exit_cause {
+            Some(AgentExitCause::Killed | AgentExitCause::LeaseExpired) => true,
+            // A detach excludes an unreachable host without waiting for its lease to expire.
+            Some(AgentExitCause::ShutDownAfterPartition) => self.is_detach_requested,
+            Some(AgentExitCause::ShutDown) | None => false,
         };
         let is_interrupted = self.interruptions.iter().any(|interruption| {
-            start.attempt.epoch <= interruption.epoch && acknowledged.is_none_or(|at| at >= interruption.since)
+            start.attempt.epoch <= interruption.epoch
+                && acked_at.is_none_or(|acked_at| acked_at >= interruption.started_at)
         });
-        (has_failed && acknowledged.is_none()) || is_interrupted || self.is_disowned(execution)
+        (has_agent_failed && acked_at.is_none()) || is_interrupted || self.is_on_host_declared_dead(execution)
     }
 
-    fn is_disowned(&self, Execution { start, .. }: &Execution) -> bool {
+    fn is_on_host_declared_dead(&self, ExecutionRecord { start, .. }: &ExecutionRecord) -> bool {
         self.controls.is_wrongly_declared_dead(self.machine_of(start), start.agent.0)
     }
 
-    fn machine_of(&self, start: &Start) -> MachineId {
+    fn machine_of(&self, start: &CommandStart) -> MachineId {
         self.agents[start.agent.0].machine
     }
 
     fn is_cancel_overdue(&self) -> bool {
-        self.cancel_acknowledged.is_some_and(|at| at.elapsed() > CANCEL_GRACE && self.is_calm_since(at))
+        self.cancel_acked_at
+            .is_some_and(|acked_at| acked_at.elapsed() > CANCEL_GRACE_PERIOD && self.is_stable_since(acked_at))
     }
 }

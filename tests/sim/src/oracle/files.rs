@@ -1,38 +1,42 @@
-//! Rules about files: tasks get their inputs, and the project gets their outputs and nothing else.
+//! Checks that tasks receive their inputs, and that the project receives their outputs and no other files.
 
-use titan_manager::Lifecycle;
+use titan_manager::TaskLifecycle;
 use titan_platform::sync::lock;
 use titan_proto::id::TaskId;
 
-use super::results::Delivered;
-use super::{Exit, History, Oracle};
-use crate::outcome::Rule;
-use crate::project::{SOURCE_FILE, Tree, chunk_of, input_path, output_path};
+use super::results::DeliveryRecord;
+use super::{CommandExit, Oracle, OracleHistory};
+use crate::outcome::OracleRule;
+use crate::project::{FileContents, SOURCE_FILE, chunk_range, input_path, output_path};
 use crate::scenario::JobKind;
 
 impl Oracle {
-    /// Checks the directory and the stdin with which a task starts.
-    pub(crate) fn check_inputs(&self, task: TaskId, mut files: Tree, stdin: &[u8]) {
+    /// Checks the files and the stdin that a task starts with.
+    pub(crate) fn check_inputs(&self, task: TaskId, mut files: FileContents, stdin: &[u8]) {
         let job = self.scenario.job(task);
         let history = lock(&self.history);
         let inputs = &self.project.inputs;
-        let fail = |what: &str| self.fail(Rule::Files, format!("task {task} started with a wrong or missing {what}"));
-        if stdin != if job.source.is_split() { &inputs[SOURCE_FILE][chunk_of(task.index)] } else { &[] } {
+        let fail = |input_name: &str| {
+            self.fail(OracleRule::Files, format!("task {task} started with a wrong or missing {input_name}"));
+        };
+        if stdin != if job.source.is_split() { &inputs[SOURCE_FILE][chunk_range(task.index)] } else { &[] } {
             fail("chunk");
         }
-        let own = job.files.has_input.then(|| input_path(task.index));
-        for (path, content) in inputs.iter().filter(|(path, _)| job.files.syncs || own.as_ref() == Some(path)) {
+        let task_input = job.files.has_input.then(|| input_path(task.index));
+        for (path, content) in
+            inputs.iter().filter(|(path, _)| job.files.syncs_project || task_input.as_ref() == Some(path))
+        {
             if files.remove(path).as_ref() != Some(content) {
                 fail(path);
             }
         }
         let jobs = &self.scenario.jobs;
-        let is_given = |other: &usize| match job.files.syncs {
-            true => jobs[*other].kind != JobKind::Service && jobs[*other].files.has_output(),
-            false => job.files.reads_job == Some(*other),
+        let provides_inputs = |job_index: &usize| match job.files.syncs_project {
+            true => jobs[*job_index].kind != JobKind::Service && jobs[*job_index].files.has_output(),
+            false => job.files.input_job == Some(*job_index),
         };
-        for producer in std::iter::successors(job.after, |other| jobs[*other].after)
-            .filter(is_given)
+        for producer in std::iter::successors(job.dependency, |job_index| jobs[*job_index].dependency)
+            .filter(provides_inputs)
             .flat_map(|job| self.tasks_of(job))
         {
             let path = output_path(producer);
@@ -40,38 +44,47 @@ impl Oracle {
                 fail(&path);
             }
         }
+        // Any remaining file is unexpected.
         files.keys().for_each(|path| fail(path));
     }
 
-    /// Checks that the file of a completed task is in place.
-    pub(super) fn check_output_file(&self, history: &History, task: TaskId, report: Delivered) {
-        let attempt = report.attempt.filter(|_| report.state == Lifecycle::Completed);
+    /// Checks that the project contains the output file of a completed task.
+    pub(super) fn check_output_file(&self, history: &OracleHistory, task: TaskId, delivery: DeliveryRecord) {
+        let attempt = delivery.attempt.filter(|_| delivery.state == TaskLifecycle::Completed);
         if let Some(execution) = attempt.and_then(|attempt| history.executions.get(&attempt))
-            && let Some((path, content)) = &execution.behavior.file
-            && execution.exit == Some(Exit::Success)
+            && let Some((path, content)) = &execution.behavior.output_file
+            && execution.exit == Some(CommandExit::Success)
             && self.project.read(path).as_ref() != Some(content)
         {
-            self.fail(Rule::Files, format!("task {task} has completed, but {path} is not what its attempt wrote"));
+            self.fail(
+                OracleRule::Files,
+                format!("task {task} has completed, but {path} is not what its attempt wrote"),
+            );
         }
     }
 
-    /// Checks the project once the batch is over.
+    /// Checks the project's files after the batch has finished.
     pub(crate) fn check_project(&self) {
         let history = lock(&self.history);
-        history.delivered.iter().for_each(|(task, report)| self.check_output_file(&history, *task, *report));
+        history.deliveries.iter().for_each(|(task, delivery)| self.check_output_file(&history, *task, *delivery));
         for (path, content) in self.project.read_all() {
             if self.tasks().any(|task| output_path(task) == path && history.has_produced(task, &content)) {
-                self.count("file: delivered");
+                self.count_event("file: delivered");
             } else if self.project.inputs.get(&path) != Some(&content) {
-                self.fail(Rule::Files, format!("{path} is neither an input nor the output of a successful attempt"));
+                self.fail(
+                    OracleRule::Files,
+                    format!("{path} is neither an input nor the output of a successful attempt"),
+                );
             }
         }
     }
 }
 
-impl History {
+impl OracleHistory {
     fn has_produced(&self, task: TaskId, content: &[u8]) -> bool {
-        let successes = self.executions_of(task).filter(|execution| execution.exit == Some(Exit::Success));
-        successes.filter_map(|execution| execution.behavior.file.as_ref()).any(|(_, written)| written == content)
+        let successes = self.executions_of(task).filter(|execution| execution.exit == Some(CommandExit::Success));
+        successes
+            .filter_map(|execution| execution.behavior.output_file.as_ref())
+            .any(|(_, file_content)| file_content == content)
     }
 }

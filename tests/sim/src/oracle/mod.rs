@@ -1,120 +1,121 @@
-//! Checks the guarantees from the outside. The oracle sees what agents run and what the user is told, never Titan's state.
+//! Checks Titan's guarantees as a black box. The oracle observes only the commands that agents run and the output that
+//! the user sees, never Titan's internal state.
 
 mod controls;
+mod delays;
 mod differential;
 mod executions;
 mod files;
 mod results;
 mod stdout;
-mod waits;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use titan_manager::Verdict;
+use titan_manager::BatchCompletion;
 use titan_platform::sync::lock;
 use titan_proto::id::{AttemptId, Epoch, TaskId};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tracing::error;
 
-use crate::outcome::{Outcome, Rule, Violation};
-use crate::project::Project;
-use crate::scenario::{MachineId, Scenario};
-pub(crate) use differential::Observation;
-pub(crate) use executions::{AgentEnd, AgentId, Behavior, Exit, Start};
-use executions::{AgentRecord, Execution};
-use results::Delivered;
+use crate::outcome::{OracleRule, RuleViolation, SimulationOutcome};
+use crate::project::SimProject;
+use crate::scenario::{MachineId, SimScenario};
+pub(crate) use differential::BatchObservation;
+pub(crate) use executions::{AgentExitCause, AgentId, CommandBehavior, CommandExit, CommandStart};
+use executions::{AgentRecord, ExecutionRecord};
+use results::DeliveryRecord;
 
-/// Time after a disturbance by which every connection has been reestablished.
-pub(crate) const RECOVERY: Duration = Duration::from_secs(10);
+/// Time after a disruption within which every connection is reestablished.
+pub(crate) const RECOVERY_TIME: Duration = Duration::from_secs(10);
 
 pub(crate) struct Oracle {
-    scenario: Arc<Scenario>,
-    project: Arc<Project>,
+    scenario: Arc<SimScenario>,
+    project: Arc<SimProject>,
     progress: watch::Sender<u64>,
-    history: Mutex<History>,
-    outcome: Mutex<Outcome>,
-    violated: Notify,
+    history: Mutex<OracleHistory>,
+    outcome: Mutex<SimulationOutcome>,
+    violation_notify: Notify,
 }
 
 #[derive(Default)]
-struct History {
+struct OracleHistory {
     agents: Vec<AgentRecord>,
-    executions: BTreeMap<AttemptId, Execution>,
-    delivered: BTreeMap<TaskId, Delivered>,
-    /// What all processes together have printed of each task.
-    printed: BTreeMap<TaskId, Vec<u8>>,
-    /// What has been printed since the last report.
+    executions: BTreeMap<AttemptId, ExecutionRecord>,
+    deliveries: BTreeMap<TaskId, DeliveryRecord>,
+    /// The bytes printed for each task, across all processes.
+    printed_output: BTreeMap<TaskId, Vec<u8>>,
+    /// The bytes printed since the last task was reported.
     unreported_stdout: Vec<u8>,
     may_reprint: bool,
     print_order: Vec<TaskId>,
     warnings: BTreeSet<String>,
-    /// The verdict and the exit code of the last run or download.
-    conclusion: Option<(Verdict, u8)>,
-    /// The highest epoch that an agent has seen.
-    epoch: Epoch,
-    /// Where the last manager started.
-    manager: Option<MachineId>,
-    /// When the last fault so far is repaired.
-    disturbed_until: Option<Instant>,
+    /// The completion status and exit code of the last run or download.
+    batch_exit: Option<(BatchCompletion, u8)>,
+    /// The highest epoch that any agent has seen.
+    max_epoch: Epoch,
+    /// The machine on which the most recent manager started.
+    manager_machine: Option<MachineId>,
+    /// The time by which all faults injected so far are repaired.
+    disrupted_until: Option<Instant>,
     interruptions: Vec<Interruption>,
-    project_disk_filled: Option<Instant>,
-    /// True if a process that delivers results ended abruptly, so that it may not have recorded a delivery.
+    project_disk_filled_at: Option<Instant>,
+    /// True if a process that delivers results exited abruptly, and so may have failed to record a delivery.
     may_redeliver: bool,
     is_detach_requested: bool,
-    cancel_requested: Option<Instant>,
-    cancel_acknowledged: Option<Instant>,
+    cancel_requested_at: Option<Instant>,
+    cancel_acked_at: Option<Instant>,
     requested_version: u32,
-    /// Updates that were never acknowledged, and so may take effect at any time.
+    /// Versions of unacknowledged service updates, which may take effect at any time.
     pending_versions: BTreeSet<u32>,
     acknowledged_version: u32,
-    controls: controls::Controls,
+    controls: controls::ControlHistory,
 }
 
-/// The foreground process stopped its tasks, because of Ctrl-C or a full local disk.
+/// An event in which the foreground process stopped its tasks, because of Ctrl-C or a full local disk.
 struct Interruption {
-    since: Instant,
+    started_at: Instant,
     epoch: Epoch,
 }
 
 impl Oracle {
-    pub(crate) fn new(scenario: Arc<Scenario>, project: Arc<Project>) -> Self {
+    pub(crate) fn new(scenario: Arc<SimScenario>, project: Arc<SimProject>) -> Self {
         Self {
             scenario,
             project,
             progress: watch::Sender::new(0),
             history: Mutex::default(),
             outcome: Mutex::default(),
-            violated: Notify::new(),
+            violation_notify: Notify::new(),
         }
     }
 
     /// Records a violation. The first one ends the simulation.
-    pub(crate) fn fail(&self, rule: Rule, detail: impl Into<String>) {
+    pub(crate) fn fail(&self, rule: OracleRule, detail: impl Into<String>) {
         let detail = detail.into();
         error!("VIOLATION {rule:?}: {detail}");
-        lock(&self.outcome).violation.get_or_insert(Violation { rule, detail });
-        self.violated.notify_one();
+        lock(&self.outcome).violation.get_or_insert(RuleViolation { rule, detail });
+        self.violation_notify.notify_one();
     }
 
-    pub(crate) async fn violated(&self) {
-        self.violated.notified().await;
+    pub(crate) async fn wait_for_violation(&self) {
+        self.violation_notify.notified().await;
     }
 
-    /// Counts an event, to show what the schedules cover.
-    pub(crate) fn count(&self, event: impl Into<String>) {
+    /// Increments the coverage count of `event`.
+    pub(crate) fn count_event(&self, event: impl Into<String>) {
         *lock(&self.outcome).counts.entry(event.into()).or_default() += 1;
     }
 
-    pub(crate) fn outcome(&self) -> Outcome {
+    pub(crate) fn outcome(&self) -> SimulationOutcome {
         lock(&self.outcome).clone()
     }
 
-    /// Records where faults that target the manager go. No rule depends on it.
-    pub(crate) fn manager_started(&self, machine: MachineId) {
-        self.count(match (lock(&self.history).manager.replace(machine), machine) {
+    /// Records the manager's machine, so that faults can target it. No rule depends on this.
+    pub(crate) fn record_manager_start(&self, machine: MachineId) {
+        self.count_event(match (lock(&self.history).manager_machine.replace(machine), machine) {
             (None, _) => "manager: started",
             (Some(_), MachineId::LOCAL) => "manager: resumed",
             (Some(MachineId::LOCAL), _) => "manager: handed over",
@@ -123,61 +124,61 @@ impl Oracle {
     }
 
     pub(crate) fn manager_machine(&self) -> MachineId {
-        lock(&self.history).manager.unwrap_or(MachineId::LOCAL)
+        lock(&self.history).manager_machine.unwrap_or(MachineId::LOCAL)
     }
 
     /// Records a fault that lasts for `duration`.
-    pub(crate) fn disturbed(&self, duration: Duration) {
+    pub(crate) fn record_disruption(&self, duration: Duration) {
         let mut history = lock(&self.history);
-        history.disturbed_until = history.disturbed_until.max(Some(Instant::now() + duration));
+        history.disrupted_until = history.disrupted_until.max(Some(Instant::now() + duration));
     }
 
-    pub(crate) fn is_undisturbed(&self) -> bool {
-        lock(&self.history).disturbed_until.is_none()
+    pub(crate) fn was_never_disrupted(&self) -> bool {
+        lock(&self.history).disrupted_until.is_none()
     }
 
-    /// True if no fault can have had an effect since `since`.
-    pub(crate) fn is_calm_since(&self, since: Instant) -> bool {
-        lock(&self.history).is_calm_since(since)
+    /// Returns true if no fault can have had an effect at or after `since`.
+    pub(crate) fn is_stable_since(&self, since: Instant) -> bool {
+        lock(&self.history).is_stable_since(since)
     }
 
-    /// Records that the foreground process, which has now exited, stopped its tasks from `since` on.
-    pub(crate) fn interrupted(&self, since: Instant) {
+    /// Records that the foreground process, which has now exited, had been stopping its tasks since `started_at`.
+    pub(crate) fn record_interruption(&self, started_at: Instant) {
         let mut history = lock(&self.history);
-        let epoch = history.epoch;
-        history.interruptions.push(Interruption { since, epoch });
+        let epoch = history.max_epoch;
+        history.interruptions.push(Interruption { started_at, epoch });
     }
 
-    pub(crate) fn project_disk_filled(&self) {
-        lock(&self.history).project_disk_filled.get_or_insert_with(Instant::now);
+    pub(crate) fn record_project_disk_full(&self) {
+        lock(&self.history).project_disk_filled_at.get_or_insert_with(Instant::now);
     }
 
     pub(crate) fn allow_redelivery(&self) {
         lock(&self.history).may_redeliver = true;
     }
 
-    pub(crate) fn detach_requested(&self) {
+    pub(crate) fn record_detach_request(&self) {
         lock(&self.history).is_detach_requested = true;
     }
 
-    pub(crate) fn cancel_requested(&self) {
-        lock(&self.history).cancel_requested.get_or_insert_with(Instant::now);
+    pub(crate) fn record_cancel_request(&self) {
+        lock(&self.history).cancel_requested_at.get_or_insert_with(Instant::now);
     }
 
-    pub(crate) fn cancel_acknowledged(&self) {
-        lock(&self.history).cancel_acknowledged.get_or_insert_with(Instant::now);
+    pub(crate) fn record_cancel_ack(&self) {
+        lock(&self.history).cancel_acked_at.get_or_insert_with(Instant::now);
     }
 
     pub(crate) fn is_cancel_requested(&self) -> bool {
-        lock(&self.history).cancel_requested.is_some()
+        lock(&self.history).cancel_requested_at.is_some()
     }
 
     pub(crate) fn is_cancel_acknowledged(&self) -> bool {
-        lock(&self.history).cancel_acknowledged.is_some()
+        lock(&self.history).cancel_acked_at.is_some()
     }
 
-    /// Returns the version that the next service update installs.
-    pub(crate) fn update_requested(&self) -> u32 {
+    /// Records a service update request, and returns the version that it installs.
+    pub(crate) fn record_update_request(&self) -> u32 {
         let mut history = lock(&self.history);
         history.requested_version += 1;
         let version = history.requested_version;
@@ -185,19 +186,19 @@ impl Oracle {
         version
     }
 
-    pub(crate) fn update_acknowledged(&self, version: u32) {
+    pub(crate) fn record_update_ack(&self, version: u32) {
         let mut history = lock(&self.history);
         history.pending_versions.remove(&version);
         history.acknowledged_version = version;
     }
 }
 
-impl History {
-    fn is_calm_since(&self, since: Instant) -> bool {
-        self.disturbed_until.is_none_or(|until| until + RECOVERY < since)
+impl OracleHistory {
+    fn is_stable_since(&self, since: Instant) -> bool {
+        self.disrupted_until.is_none_or(|until| until + RECOVERY_TIME < since)
     }
 
-    fn executions_of(&self, task: TaskId) -> impl Iterator<Item = &Execution> {
+    fn executions_of(&self, task: TaskId) -> impl Iterator<Item = &ExecutionRecord> {
         self.executions.values().filter(move |execution| execution.start.task == task)
     }
 }

@@ -1,149 +1,168 @@
-//! Rules about what the user receives: every task ends, truthfully, with the whole output of one attempt.
+//! Checks the results that the user receives. Every task must be reported with its true final state, and with the
+//! complete output of a single attempt.
 
-use titan_manager::{HaltWhy, Lifecycle, TaskEnd};
+use titan_manager::{HaltCondition, TaskLifecycle, TaskOutcome};
 use titan_platform::sync::lock;
 use titan_proto::id::{AttemptId, TaskId};
 use tokio::time::Instant;
 use tracing::info;
 
-use super::{Exit, History, Oracle};
-use crate::outcome::Rule;
+use super::{CommandExit, Oracle, OracleHistory};
+use crate::outcome::OracleRule;
 use crate::scenario::JobKind;
 
-/// The last report of a task.
+/// The most recent result that was reported for a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Delivered {
-    pub(super) state: Lifecycle,
+pub(super) struct DeliveryRecord {
+    pub(super) state: TaskLifecycle,
     pub(super) attempt: Option<AttemptId>,
 }
 
 impl Oracle {
-    pub(crate) fn delivered(&self, end: &TaskEnd, output: &[u8]) {
-        let task = end.task;
-        let report = Delivered { state: end.state, attempt: end.attempt };
-        info!(%task, state = ?end.state, attempt = end.attempt.map(tracing::field::display), "delivered");
+    pub(crate) fn record_delivery(&self, outcome: &TaskOutcome, output: &[u8]) {
+        let task = outcome.task;
+        let delivery = DeliveryRecord { state: outcome.state, attempt: outcome.attempt };
+        info!(%task, state = ?outcome.state, attempt = outcome.attempt.map(tracing::field::display), "delivered");
         let mut history = lock(&self.history);
-        if let Err((rule, problem)) = self.check_report(&history, task, report, output) {
-            self.fail(rule, format!("task {task} was reported as {:?} ({:?}), but {problem}", end.state, end.reason));
+        if let Err((rule, reason)) = self.check_delivery(&history, task, delivery, output) {
+            self.fail(
+                rule,
+                format!("task {task} was reported as {:?} ({:?}), but {reason}", outcome.state, outcome.reason),
+            );
         }
-        self.check_output_file(&history, task, report);
-        // A manager that cannot commit a retry reports its tasks as cancelled, and the next one finds them failed.
-        let stays_failed = end.state == Lifecycle::Cancelled
-            && end.reason.is_none()
-            && history.controls.answered_retries < history.controls.retries
-            && history.delivered.get(&task).is_some_and(|earlier| earlier.state == Lifecycle::Failed);
+        self.check_output_file(&history, task, delivery);
+        // A manager that cannot commit a retry request reports the affected tasks as cancelled. The retry never took
+        // effect, so the next manager still sees them as failed.
+        let stays_failed = outcome.state == TaskLifecycle::Cancelled
+            && outcome.reason.is_none()
+            && history.controls.retry_responses < history.controls.retry_requests
+            && history.deliveries.get(&task).is_some_and(|previous| previous.state == TaskLifecycle::Failed);
         if !stays_failed {
-            history.delivered.insert(task, report);
+            history.deliveries.insert(task, delivery);
         }
     }
 
-    fn check_report(
+    fn check_delivery(
         &self,
-        history: &History,
+        history: &OracleHistory,
         task: TaskId,
-        report: Delivered,
+        delivery: DeliveryRecord,
         output: &[u8],
-    ) -> Result<(), (Rule, String)> {
+    ) -> Result<(), (OracleRule, String)> {
         let job = self.scenario.job(task);
-        // A resumed batch starts its services again.
-        if job.kind == JobKind::Service && report.state != Lifecycle::Failed {
+        // A resumed batch restarts its services, so a replica may be reported more than once.
+        if job.kind == JobKind::Service && delivery.state != TaskLifecycle::Failed {
             return Ok(());
         }
-        // A replica fails if a fault takes its host away before its outputs are downloaded.
-        let may_lose_host = self.scenario.changes.is_empty() && history.disturbed_until.is_some();
-        if job.kind == JobKind::Service && job.files.has_output() && report.attempt.is_none() && may_lose_host {
+        // A replica fails if a fault makes its host unavailable before its outputs are downloaded.
+        let may_lose_host = self.scenario.changes.is_empty() && history.disrupted_until.is_some();
+        if job.kind == JobKind::Service && job.files.has_output() && delivery.attempt.is_none() && may_lose_host {
             return Ok(());
         }
-        // A download also delivers the failure of a task that was retried, and then cancelled.
-        let may_be_earlier = report.state == Lifecycle::Failed && history.controls.retries > 0;
-        if history.controls.is_cancelled(task) && report.state != Lifecycle::Cancelled && !may_be_earlier {
-            return Err((Rule::Control, "its cancellation was acknowledged".to_owned()));
+        // If a task failed, was retried and was then cancelled, a download also delivers the original failure.
+        let may_precede_retry = delivery.state == TaskLifecycle::Failed && history.controls.retry_requests > 0;
+        if history.controls.is_cancelled(task) && delivery.state != TaskLifecycle::Cancelled && !may_precede_retry {
+            return Err((OracleRule::Control, "its cancellation was acknowledged".to_owned()));
         }
-        let is_retried = |earlier: &Delivered| {
-            earlier.state == Lifecycle::Failed && history.controls.retries > 0 && *earlier != report
+        let is_retried = |previous: &DeliveryRecord| {
+            previous.state == TaskLifecycle::Failed && history.controls.retry_requests > 0 && *previous != delivery
         };
-        if let Some(earlier) =
-            history.delivered.get(&task).filter(|it| it.state != Lifecycle::Cancelled && !is_retried(it))
-            && (*earlier != report || !history.may_redeliver)
+        if let Some(previous) = history
+            .deliveries
+            .get(&task)
+            .filter(|previous| previous.state != TaskLifecycle::Cancelled && !is_retried(previous))
+            && (*previous != delivery || !history.may_redeliver)
         {
-            return Err((Rule::Result, format!("it was already reported as {earlier:?}")));
+            return Err((OracleRule::Result, format!("it was already reported as {previous:?}")));
         }
-        let exit = match report.state {
-            Lifecycle::Completed => Exit::Success,
-            Lifecycle::Failed if history.failures(task) > job.retries => Exit::Failure,
-            Lifecycle::Cancelled => return Ok(()),
-            _ => return Err((Rule::Result, format!("it failed only {} times", history.failures(task)))),
+        let exit = match delivery.state {
+            TaskLifecycle::Completed => CommandExit::Success,
+            TaskLifecycle::Failed if history.failure_count(task) > job.retries => CommandExit::Failure,
+            TaskLifecycle::Cancelled => return Ok(()),
+            _ => return Err((OracleRule::Result, format!("it failed only {} times", history.failure_count(task)))),
         };
-        let execution = report.attempt.and_then(|attempt| history.executions.get(&attempt));
-        let Some(execution) = execution.filter(|it| it.start.task == task && it.exit == Some(exit)) else {
-            return Err((Rule::Result, format!("attempt {:?} did not end that way", report.attempt)));
+        let execution = delivery.attempt.and_then(|attempt| history.executions.get(&attempt));
+        let Some(execution) =
+            execution.filter(|execution| execution.start.task == task && execution.exit == Some(exit))
+        else {
+            return Err((OracleRule::Result, format!("attempt {:?} did not end that way", delivery.attempt)));
         };
         let expected = &execution.behavior.output;
         if output != expected {
             return Err((
-                Rule::Output,
+                OracleRule::Output,
                 format!("its {} bytes differ from the {} written", output.len(), expected.len()),
             ));
         }
         Ok(())
     }
 
-    /// Checks a count of completed tasks that `status` reported.
-    pub(crate) fn status_reported(&self, completed: u64) {
+    /// Checks the number of completed tasks that `titan status` reported.
+    pub(crate) fn check_status(&self, completed_count: u64) {
         let history = lock(&self.history);
         let has_succeeded = |task: &TaskId| {
             self.scenario.job(*task).kind == JobKind::Service
-                || history.executions_of(*task).any(|execution| execution.exit == Some(Exit::Success))
+                || history.executions_of(*task).any(|execution| execution.exit == Some(CommandExit::Success))
         };
-        let succeeded = self.tasks().filter(has_succeeded).count();
-        if completed > succeeded as u64 {
-            self.fail(Rule::Status, format!("status counts {completed} completed tasks, but {succeeded} succeeded"));
+        let succeeded_count = self.tasks().filter(has_succeeded).count();
+        if completed_count > succeeded_count as u64 {
+            self.fail(
+                OracleRule::Status,
+                format!("status counts {completed_count} completed tasks, but {succeeded_count} succeeded"),
+            );
         }
     }
 
-    /// True if the reported tasks meet the condition of the batch's halt policy.
-    fn may_have_halted(&self, history: &History) -> bool {
-        let count = |state| history.delivered.values().filter(|report| report.state == state).count() as u64;
-        self.scenario.halt.is_some_and(|halt| match halt.why {
-            HaltWhy::Failed(minimum) => count(Lifecycle::Failed) >= minimum,
-            HaltWhy::Completed(minimum) => count(Lifecycle::Completed) >= minimum,
-            HaltWhy::Ended(minimum) => count(Lifecycle::Completed) + count(Lifecycle::Failed) >= minimum,
-            HaltWhy::FailedPercent(_) => unreachable!("no scenario halts at a percentage"),
+    /// Returns true if the reported tasks meet the condition of the batch's halt policy.
+    fn may_have_halted(&self, history: &OracleHistory) -> bool {
+        let count_in_state =
+            |state| history.deliveries.values().filter(|delivery| delivery.state == state).count() as u64;
+        self.scenario.halt.is_some_and(|halt| match halt.condition {
+            HaltCondition::Failed(minimum) => count_in_state(TaskLifecycle::Failed) >= minimum,
+            HaltCondition::Completed(minimum) => count_in_state(TaskLifecycle::Completed) >= minimum,
+            HaltCondition::Ended(minimum) => {
+                count_in_state(TaskLifecycle::Completed) + count_in_state(TaskLifecycle::Failed) >= minimum
+            }
+            HaltCondition::FailedPercent(_) => unreachable!("no scenario halts at a percentage"),
         })
     }
 
-    /// Checks that no task or result was lost, once the batch is over.
-    pub(crate) fn batch_finished(&self, is_cancelled: bool) {
+    /// Checks that no task or result was lost, after the batch has finished.
+    pub(crate) fn check_finished_batch(&self, is_cancelled: bool) {
         self.check_stdout_complete();
         let history = lock(&self.history);
-        let cancel_requested = history.cancel_requested.filter(|_| is_cancelled);
-        let state = |task| history.delivered.get(&task).map(|report| report.state);
+        let cancel_requested_at = history.cancel_requested_at.filter(|_| is_cancelled);
+        let state_of = |task| history.deliveries.get(&task).map(|delivery| delivery.state);
         for (index, job) in self.scenario.jobs.iter().enumerate().filter(|(_, job)| job.kind != JobKind::Service) {
-            let is_blocked = job.after.is_some_and(|after| {
-                self.scenario.jobs[after].kind != JobKind::Service
-                    && self.tasks_of(after).any(|task| state(task) != Some(Lifecycle::Completed))
+            let is_blocked = job.dependency.is_some_and(|dependency| {
+                self.scenario.jobs[dependency].kind != JobKind::Service
+                    && self.tasks_of(dependency).any(|task| state_of(task) != Some(TaskLifecycle::Completed))
             });
-            // An addition is all or nothing. A manager that cannot commit it reports its tasks as cancelled.
-            let own = job.tasks.len() - job.added;
-            let has_run = |task| state(task).is_some_and(|state| state != Lifecycle::Cancelled);
-            let is_added = history.controls.has_added_values || self.tasks_of(index).skip(own).any(has_run);
-            for task in self.tasks_of(index).take(if is_added { job.tasks.len() } else { own }) {
-                let has_lost_result = |before| {
+            // Adding values is atomic. A manager that cannot commit the request reports the added tasks as cancelled.
+            let initial_task_count = job.tasks.len() - job.added_task_count;
+            let has_run = |task| state_of(task).is_some_and(|state| state != TaskLifecycle::Cancelled);
+            let is_added =
+                history.controls.has_added_values || self.tasks_of(index).skip(initial_task_count).any(has_run);
+            for task in self.tasks_of(index).take(if is_added { job.tasks.len() } else { initial_task_count }) {
+                let has_lost_result = |cutoff| {
                     history.executions_of(task).any(|execution| {
-                        execution.exit == Some(Exit::Success)
-                            && execution.acknowledged.is_some_and(|at| at < before)
-                            && !history.is_excused(execution)
+                        execution.exit == Some(CommandExit::Success)
+                            && execution.acked_at.is_some_and(|acked_at| acked_at < cutoff)
+                            && !history.is_outcome_lost(execution)
                     })
                 };
-                let is_kept = match (state(task), cancel_requested) {
-                    (Some(Lifecycle::Completed | Lifecycle::Failed), _) => true,
-                    (Some(Lifecycle::Cancelled), _) if history.controls.may_be_cancelled(task) => true,
+                let is_accounted_for = match (state_of(task), cancel_requested_at) {
+                    (Some(TaskLifecycle::Completed | TaskLifecycle::Failed), _) => true,
+                    (Some(TaskLifecycle::Cancelled), _) if history.controls.may_be_cancelled(task) => true,
                     (_, None) if self.may_have_halted(&history) => !has_lost_result(Instant::now()),
                     (state, None) => state.is_some() && is_blocked,
-                    (_, Some(cancelled)) => !has_lost_result(cancelled),
+                    (_, Some(requested_at)) => !has_lost_result(requested_at),
                 };
-                if !is_kept {
-                    self.fail(Rule::LostTask, format!("the batch is over, but task {task} is {:?}", state(task)));
+                if !is_accounted_for {
+                    self.fail(
+                        OracleRule::LostTask,
+                        format!("the batch is over, but task {task} is {:?}", state_of(task)),
+                    );
                 }
             }
         }

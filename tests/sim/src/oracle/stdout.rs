@@ -1,67 +1,74 @@
-//! Rules about what is printed: all processes together print each result exactly once, and never mix two.
+//! Checks stdout: across all processes, each result is printed exactly once, and results are never interleaved.
 
-use titan_manager::TaskEnd;
+use titan_manager::TaskOutcome;
 use titan_platform::sync::lock;
 use tracing::info;
 
 use super::Oracle;
-use crate::outcome::Rule;
+use crate::outcome::OracleRule;
 
 impl Oracle {
-    pub(crate) fn printed(&self, bytes: &[u8]) {
+    pub(crate) fn record_stdout(&self, bytes: &[u8]) {
         info!("printed {} bytes", bytes.len());
         lock(&self.history).unreported_stdout.extend_from_slice(bytes);
     }
 
-    /// Checks what was printed since the previous report. A task is reported after the last byte of its `output`.
-    pub(crate) fn check_printed(&self, end: &TaskEnd, values: &[Vec<u8>], output: &[u8]) {
+    /// Checks the bytes printed since the previous report. Titan reports a task after printing the last byte of its
+    /// `output`.
+    pub(crate) fn check_printed(&self, outcome: &TaskOutcome, values: &[Vec<u8>], output: &[u8]) {
         if output.is_empty() {
             return;
         }
         let mut history = lock(&self.history);
-        let task = end.task;
+        let task = outcome.task;
         let printed = std::mem::take(&mut history.unreported_stdout);
-        let is_repeated =
-            history.delivered.get(&task).is_some_and(|it| (it.state, it.attempt) == (end.state, end.attempt));
-        let expected = if self.scenario.tags { &tagged(values, output) } else { output };
-        let is_exact = printed == if is_repeated { &[] } else { expected };
-        if !(is_exact || (history.may_reprint && is_reprint(&printed, expected, is_repeated))) {
-            let printed = printed.len();
-            let expected = expected.len();
-            self.fail(Rule::Stdout, format!("{printed} bytes were printed for the {expected} of task {task}"));
+        let is_redelivery = history
+            .deliveries
+            .get(&task)
+            .is_some_and(|delivery| (delivery.state, delivery.attempt) == (outcome.state, outcome.attempt));
+        let expected = if self.scenario.tags_output { &tag_lines(values, output) } else { output };
+        let is_exact = printed == if is_redelivery { &[] } else { expected };
+        if !(is_exact || (history.may_reprint && is_reprint(&printed, expected, is_redelivery))) {
+            let printed_len = printed.len();
+            let expected_len = expected.len();
+            self.fail(
+                OracleRule::Stdout,
+                format!("{printed_len} bytes were printed for the {expected_len} of task {task}"),
+            );
         }
         if !printed.is_empty() {
-            history.printed.entry(task).or_default().extend(printed);
+            history.printed_output.entry(task).or_default().extend(printed);
             history.print_order.push(task);
         }
     }
 
-    /// Records that the local disk may lose or refuse the record of what was printed.
+    /// Allows duplicate output, because a local disk fault may prevent Titan from recording what it has printed.
     pub(crate) fn allow_reprint(&self) {
         let mut history = lock(&self.history);
         history.may_redeliver = true;
         history.may_reprint = true;
     }
 
-    /// Checks that the output of a batch that is over does not end within a result.
+    /// Checks that the stdout of a finished batch does not end with a partial result.
     pub(super) fn check_stdout_complete(&self) {
         let history = lock(&self.history);
         if !history.unreported_stdout.is_empty() {
             self.fail(
-                Rule::Stdout,
+                OracleRule::Stdout,
                 format!("the last {} bytes are only part of a result", history.unreported_stdout.len()),
             );
         }
     }
 }
 
-fn tagged(values: &[Vec<u8>], output: &[u8]) -> Vec<u8> {
+fn tag_lines(values: &[Vec<u8>], output: &[u8]) -> Vec<u8> {
     let tag = values.join(&b' ');
     Vec::from_iter(output.split_inclusive(|byte| *byte == b'\n').flat_map(|line| [&tag[..], b"\t", line])).concat()
 }
 
-/// True if bytes may have been repeated, but none is missing.
-fn is_reprint(printed: &[u8], expected: &[u8], is_repeated: bool) -> bool {
+/// Returns true if `printed` contains all of `expected` in order, possibly with duplicates, or if the result was
+/// delivered before.
+fn is_reprint(printed: &[u8], expected: &[u8], is_redelivery: bool) -> bool {
     let mut printed = printed.iter();
-    is_repeated || expected.iter().all(|byte| printed.any(|other| other == byte))
+    is_redelivery || expected.iter().all(|byte| printed.any(|other| other == byte))
 }

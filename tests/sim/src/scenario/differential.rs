@@ -2,24 +2,26 @@
 
 use std::time::Duration;
 
-use titan_manager::{Halt, HaltWhy};
+use titan_manager::{HaltCondition, HaltPolicy};
 use titan_proto::id::{JobId, TaskId};
-use titan_random::Random;
+use titan_random::SeededRng;
 
-use super::{Barrier, Command, Files, JobKind, Scenario, Step, managers, task};
+use super::{
+    FilePlan, JobKind, ScheduleStep, SimScenario, StartBarrier, UserCommand, generate_task, pick_manager_count,
+};
 
-/// Something that must not affect the results of a batch.
+/// A change of manager, or a download, that must not affect the results of a batch.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Change {
-    pub(crate) kind: ChangeKind,
-    /// It happens `delay` after this share of all starts, signals and exits of commands.
+pub(crate) struct PlannedChange {
+    pub(crate) kind: PlannedChangeKind,
+    /// The change happens `delay` after this percentage of all command starts, signals and exits.
     pub(crate) progress_percent: u64,
     pub(crate) delay: Duration,
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum ChangeKind {
-    /// Kills the foreground process, and resumes the batch after this time.
+pub(crate) enum PlannedChangeKind {
+    /// Kills the foreground process, and resumes the batch after the given time.
     Resume(Duration),
     Detach {
         managers: usize,
@@ -27,42 +29,44 @@ pub(crate) enum ChangeKind {
     /// Kills the leader's daemon, which its supervisor restarts.
     Failover,
     Attach,
-    /// Attaches, and presses Ctrl-C after this time.
+    /// Attaches, and presses Ctrl-C after the given time.
     AttachBriefly(Duration),
-    /// Attaches while the project's disk is full for this time.
+    /// Attaches while the project's disk is full for the given time.
     AttachWithFullDisk(Duration),
 }
 
-impl Scenario {
+impl SimScenario {
     /// Replaces the schedule with manager changes.
-    pub(super) fn into_differential(mut self, random: &mut Random) -> Self {
-        // No change takes so long that a host counts as failed.
+    pub(super) fn into_differential(mut self, rng: &mut SeededRng) -> Self {
+        // Use timeouts that no change can exceed, so that no host is considered failed.
         self.unhealthy_after = Duration::from_secs(10);
         self.lease = Duration::from_secs(30);
         self.speculates = false;
         for service in self.jobs.iter_mut().filter(|job| job.kind == JobKind::Service) {
-            service.shutdown = Some(random.millis(300, 4_000));
-            // A detach restarts the replicas of the local machine elsewhere.
+            service.shutdown_delay = Some(rng.millis_between(300, 4_000));
+            // Run nothing locally, because a detach would restart local replicas on another host.
             self.slots[0] = 0;
         }
         if let Some(halt) = self.halt {
-            self.fix_halt_point(random, halt);
+            self.pin_halt_point(rng, halt);
         } else if let [job] = &mut self.jobs[..]
             && !job.source.is_split()
-            && random.chance(25)
+            && rng.percent_chance(25)
         {
-            self.start_delay = random.millis(1_500, 4_000);
+            self.start_delay = rng.millis_between(1_500, 4_000);
             job.tasks.truncate(4);
-            // Transfers of inputs would blur the gaps between starts.
-            job.files = Files { declares_output: job.files.declares_output, ..Files::default() };
+            // Remove the inputs, because transferring them would distort the gaps between starts.
+            job.files = FilePlan { declares_output: job.files.declares_output, ..FilePlan::default() };
         }
-        self.plan_changes(random);
+        self.plan_changes(rng);
         self
     }
 
-    /// Returns the scenario that this one must be equivalent to: one manager runs the batch in the foreground.
+    /// Returns the baseline for this scenario, in which a single manager runs the batch in the foreground.
+    ///
+    /// Returns `None` if the scenario has no manager changes.
     pub(crate) fn baseline(&self) -> Option<Self> {
-        let schedule = vec![(Duration::ZERO, Step::User(Command::Run, None))];
+        let schedule = vec![(Duration::ZERO, ScheduleStep::User(UserCommand::Run, None))];
         (!self.changes.is_empty()).then(|| Self {
             schedule,
             changes: Vec::new(),
@@ -71,51 +75,55 @@ impl Scenario {
         })
     }
 
-    /// Makes the batch halt in a known state: some tasks have completed, and the next ones occupy all slots. The first of
-    /// these triggers the halt, the others outlast it, and the rest never start.
-    fn fix_halt_point(&mut self, random: &mut Random, Halt { now, why }: Halt) {
+    /// Makes the batch halt in a deterministic state.
+    ///
+    /// A few tasks complete first, and the following tasks occupy all slots. The first of those running tasks triggers
+    /// the halt, and the others are still running at that point. The remaining tasks never start.
+    fn pin_halt_point(&mut self, rng: &mut SeededRng, HaltPolicy { is_immediate, condition }: HaltPolicy) {
         self.slots[0] = 0;
-        let completed = random.between(0, 3) as usize;
+        let completed_count = rng.between(0, 3) as usize;
         let job = &mut self.jobs[0];
-        let started = completed + self.slots.iter().sum::<u32>() as usize;
+        let started_count = completed_count + self.slots.iter().sum::<u32>() as usize;
+        let mean_ms = 2_000;
+        let failure_percent = 0;
         job.retries = 0;
-        job.tasks = (0..started + 2).map(|_| task(random, 2_000, 0)).collect();
-        let trigger = TaskId { job: JobId(0), index: completed as u32 };
-        for task in &mut job.tasks[completed + 1..started] {
-            task.barrier = Some(if now { Barrier::Forever } else { Barrier::Recorded(trigger) });
+        job.tasks = (0..started_count + 2).map(|_| generate_task(rng, mean_ms, failure_percent)).collect();
+        let trigger = TaskId { job: JobId(0), index: completed_count as u32 };
+        for task in &mut job.tasks[completed_count + 1..started_count] {
+            task.barrier = Some(if is_immediate { StartBarrier::Forever } else { StartBarrier::Recorded(trigger) });
         }
-        let (why, failures) = match why {
-            HaltWhy::Completed(_) => (HaltWhy::Completed(completed as u64 + 1), 0),
-            HaltWhy::Ended(_) => (HaltWhy::Ended(completed as u64 + 1), random.pick(&[0, 1])),
-            HaltWhy::Failed(_) | HaltWhy::FailedPercent(_) => (HaltWhy::Failed(1), 1),
+        let (condition, failures) = match condition {
+            HaltCondition::Completed(_) => (HaltCondition::Completed(completed_count as u64 + 1), 0),
+            HaltCondition::Ended(_) => (HaltCondition::Ended(completed_count as u64 + 1), rng.pick(&[0, 1])),
+            HaltCondition::Failed(_) | HaltCondition::FailedPercent(_) => (HaltCondition::Failed(1), 1),
         };
-        job.tasks[completed].barrier = Some(Barrier::Started(started));
-        job.tasks[completed].failures = failures;
-        self.halt = Some(Halt { now, why });
+        job.tasks[completed_count].barrier = Some(StartBarrier::Started(started_count));
+        job.tasks[completed_count].failure_count = failures;
+        self.halt = Some(HaltPolicy { is_immediate, condition });
     }
 
-    fn plan_changes(&mut self, random: &mut Random) {
-        use ChangeKind::{Attach, AttachBriefly, AttachWithFullDisk, Detach, Failover, Resume};
-        let managers = managers(random, self.slots.len() - 1);
-        let resume = Resume(random.millis(1, 1_500));
+    fn plan_changes(&mut self, rng: &mut SeededRng) {
+        use PlannedChangeKind::{Attach, AttachBriefly, AttachWithFullDisk, Detach, Failover, Resume};
+        let managers = pick_manager_count(rng, self.slots.len() - 1);
+        let resume = Resume(rng.millis_between(1, 1_500));
         let detach = Detach { managers };
-        let time = random.millis(50, 3_000);
-        let attach = random.pick(&[Attach, AttachBriefly(time), AttachWithFullDisk(time)]);
-        let (first, kinds) = match random.between(0, 9) {
-            0..3 => (Command::Run, vec![resume]),
-            3 => (Command::Run, vec![resume, random.pick(&[resume, detach])]),
-            4..7 => (Command::Run, vec![detach, attach]),
-            7 => (Command::Run, vec![detach, attach, Failover]),
-            _ => (Command::RunDetached { managers }, random.pick(&[[Failover, attach], [attach, Failover]]).to_vec()),
+        let duration = rng.millis_between(50, 3_000);
+        let attach = rng.pick(&[Attach, AttachBriefly(duration), AttachWithFullDisk(duration)]);
+        let (first_command, kinds) = match rng.between(0, 9) {
+            0..3 => (UserCommand::Run, vec![resume]),
+            3 => (UserCommand::Run, vec![resume, rng.pick(&[resume, detach])]),
+            4..7 => (UserCommand::Run, vec![detach, attach]),
+            7 => (UserCommand::Run, vec![detach, attach, Failover]),
+            _ => (UserCommand::RunDetached { managers }, rng.pick(&[[Failover, attach], [attach, Failover]]).to_vec()),
         };
-        self.schedule = vec![(Duration::ZERO, Step::User(first, None))];
-        // Halts and shutdowns come at the end.
-        let mut progress_percent = random.pick(&[1, 1, 60, 85]);
+        self.schedule = vec![(Duration::ZERO, ScheduleStep::User(first_command, None))];
+        // Sometimes start late, because halts and service shutdowns happen near the end of the batch.
+        let mut progress_percent = rng.pick(&[1, 1, 60, 85]);
         for kind in kinds {
             let [max_percent, max_delay_ms] =
-                [random.pick(&[100, 100, progress_percent + 10]), random.pick(&[5, 100, 1_000])];
-            progress_percent = random.between(progress_percent, max_percent.min(100));
-            self.changes.push(Change { kind, progress_percent, delay: random.millis(0, max_delay_ms) });
+                [rng.pick(&[100, 100, progress_percent + 10]), rng.pick(&[5, 100, 1_000])];
+            progress_percent = rng.between(progress_percent, max_percent.min(100));
+            self.changes.push(PlannedChange { kind, progress_percent, delay: rng.millis_between(0, max_delay_ms) });
         }
     }
 }

@@ -1,8 +1,12 @@
 //! Generates a scenario from a seed: the cluster, the workload, and a schedule of user actions and faults.
 //!
-//! - This file: the types, and batches of plain commands under faults.
-//! - `features`: adds files, chunks, waits, halt policies, a slow reader and a full local disk.
-//! - `differential`: batches on healthy hosts whose results do not depend on timing, and their manager changes.
+//! This module defines the scenario types, and generates batches of plain commands with faults. Its submodules extend
+//! these scenarios:
+//!
+//! - `features` adds files, chunks, retry delays, halt policies, a slow stdout reader and a full local disk.
+//! - `differential` generates timing-independent batches on healthy hosts, with manager changes.
+//!
+//! Regression tests name specific seeds, so the order of random draws must not change.
 
 mod differential;
 mod features;
@@ -10,25 +14,25 @@ mod features;
 use std::fmt;
 use std::time::Duration;
 
-pub(crate) use differential::{Change, ChangeKind};
-use titan_manager::Halt;
+pub(crate) use differential::{PlannedChange, PlannedChangeKind};
+use titan_manager::HaltPolicy;
 use titan_proto::id::{JobId, TaskId};
-use titan_random::Random;
+use titan_random::SeededRng;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Family {
+enum ScenarioFamily {
     Plain,
     Features,
     Differential,
 }
 
-/// Consecutive seeds cycle through these.
-const FAMILIES: [Family; 7] = {
-    use Family::{Differential, Features, Plain};
+/// Consecutive seeds cycle through these families.
+const FAMILIES: [ScenarioFamily; 7] = {
+    use ScenarioFamily::{Differential, Features, Plain};
     [Differential, Features, Plain, Features, Plain, Differential, Plain]
 };
 
-/// A machine. The hosts are numbered from 1.
+/// The index of a simulated machine: 0 is the local machine, and the hosts are numbered from 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct MachineId(pub(crate) usize);
 
@@ -47,35 +51,36 @@ impl fmt::Debug for MachineId {
     }
 }
 
-/// Everything that is decided before a simulation starts.
+/// The cluster, workload and schedule of one simulation.
 #[derive(Debug, Clone)]
-pub struct Scenario {
+pub struct SimScenario {
     pub(crate) seed: u64,
-    /// Slots of each machine. The local machine has none unless it is a worker.
+    /// Number of slots on each machine. The local machine has zero slots unless it also runs tasks.
     pub(crate) slots: Vec<u32>,
     /// A host that is not part of the batch until the user adds it.
-    pub(crate) spare: Option<MachineId>,
+    pub(crate) spare_host: Option<MachineId>,
     pub(crate) lease: Duration,
     pub(crate) unhealthy_after: Duration,
     pub(crate) max_latency_ms: u64,
-    pub(crate) delays: Delays,
+    pub(crate) delays: MaxDelays,
     pub(crate) keeps_order: bool,
-    pub(crate) tags: bool,
+    pub(crate) tags_output: bool,
     pub(crate) speculates: bool,
-    pub(crate) halt: Option<Halt>,
+    pub(crate) halt: Option<HaltPolicy>,
     pub(crate) start_delay: Duration,
     /// Whether stdout is a pipe that is often full.
     pub(crate) has_slow_reader: bool,
     pub(crate) jobs: Vec<JobPlan>,
-    /// Steps by their time since the start. The first one submits the batch.
-    pub(crate) schedule: Vec<(Duration, Step)>,
-    /// If there are any, the batch also runs without them, and must give the same results.
-    pub(crate) changes: Vec<Change>,
+    /// Steps with their time offsets from the start of the simulation. The first step submits the batch.
+    pub(crate) schedule: Vec<(Duration, ScheduleStep)>,
+    /// Manager changes. If there are any, the batch also runs without them, and both runs must produce the same
+    /// results.
+    pub(crate) changes: Vec<PlannedChange>,
 }
 
 /// Maximum delays, which model slow machines and disks.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Delays {
+pub(crate) struct MaxDelays {
     pub(crate) process_start_ms: u64,
     pub(crate) thread_start_ms: u64,
     pub(crate) thread_wake_ms: u64,
@@ -85,31 +90,32 @@ pub(crate) struct Delays {
 pub(crate) struct JobPlan {
     pub(crate) kind: JobKind,
     pub(crate) source: ValueSource,
-    pub(crate) files: Files,
+    pub(crate) files: FilePlan,
     pub(crate) retries: u32,
     pub(crate) retry_wait: Option<Duration>,
-    /// Time that a replica takes to shut down, if that is slow. Such a service is ready only when all replicas are.
-    pub(crate) shutdown: Option<Duration>,
+    /// Shutdown time of each replica, for a service that stops slowly. Such a service is ready only once all its
+    /// replicas are.
+    pub(crate) shutdown_delay: Option<Duration>,
     /// The job that must finish first, or the service that must be ready.
-    pub(crate) after: Option<usize>,
+    pub(crate) dependency: Option<usize>,
     pub(crate) tasks: Vec<TaskPlan>,
-    /// Number of tasks at the end of `tasks` that exist only if the user adds them.
-    pub(crate) added: usize,
+    /// Number of trailing entries in `tasks` that exist only if the user adds them to the running batch.
+    pub(crate) added_task_count: usize,
 }
 
-/// The files of a job's tasks.
+/// The input and output files of a job's tasks.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Files {
+pub(crate) struct FilePlan {
     pub(crate) has_input: bool,
     pub(crate) declares_output: bool,
-    pub(crate) syncs: bool,
+    pub(crate) syncs_project: bool,
     /// The job whose outputs are inputs of this one.
-    pub(crate) reads_job: Option<usize>,
+    pub(crate) input_job: Option<usize>,
 }
 
-impl Files {
+impl FilePlan {
     pub(crate) fn has_output(self) -> bool {
-        self.declares_output || self.syncs
+        self.declares_output || self.syncs_project
     }
 }
 
@@ -117,7 +123,7 @@ impl Files {
 pub(crate) enum JobKind {
     #[default]
     SideEffects,
-    /// Its tasks may run twice at once, because the user says so or has declared their outputs.
+    /// Attempts of a task may overlap, because the user has allowed that or has declared the task's outputs.
     Idempotent,
     Service,
 }
@@ -128,9 +134,9 @@ pub(crate) enum ValueSource {
     Array,
     Arguments,
     File,
-    /// `--pipepart`.
+    /// Chunks of a file, as with `--pipepart`.
     FileChunks,
-    /// `--pipe`.
+    /// Chunks of stdin, as with `--pipe`.
     PipeChunks,
 }
 
@@ -147,19 +153,19 @@ pub(crate) struct TaskPlan {
     pub(crate) duration: Duration,
     pub(crate) output_bytes: usize,
     /// Number of writes, spread evenly over the run time.
-    pub(crate) writes: u32,
+    pub(crate) write_count: u32,
     /// Number of executions that fail before one succeeds.
-    pub(crate) failures: u32,
-    /// Size of its output file, if its job has any.
+    pub(crate) failure_count: u32,
+    /// Size of the task's output file, if the job has output files.
     pub(crate) file_bytes: usize,
     /// Whether the agent warns about the task when it exits.
-    pub(crate) warns: bool,
-    pub(crate) barrier: Option<Barrier>,
+    pub(crate) emits_warning: bool,
+    pub(crate) barrier: Option<StartBarrier>,
 }
 
-/// What a command waits for before its run time starts.
+/// A condition that a command waits for before its run time starts to elapse.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Barrier {
+pub(crate) enum StartBarrier {
     /// This many tasks have started.
     Started(usize),
     /// A manager has recorded the outcome of this task.
@@ -168,17 +174,17 @@ pub(crate) enum Barrier {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Step {
-    /// The user runs a command, and may kill it after some time.
-    User(Command, Option<Duration>),
+pub(crate) enum ScheduleStep {
+    /// The user runs a command. If a duration is given, the command is killed after that time.
+    User(UserCommand, Option<Duration>),
     /// The user presses Ctrl-C in the foreground process.
     Interrupt,
     /// A fault, and the time until it is repaired.
-    Fault(Fault, Target, Duration),
+    Fault(SimFault, FaultTarget, Duration),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Command {
+pub(crate) enum UserCommand {
     Run,
     RunDetached { managers: usize },
     Detach { managers: usize },
@@ -187,44 +193,44 @@ pub(crate) enum Command {
     Status,
     Cancel,
     Update,
-    Control(Control),
+    Control(ControlRequest),
 }
 
-/// A change to the running batch.
+/// A request that modifies the running batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Control {
-    Hold(Hold),
-    /// Ends a pause and all drains.
+pub(crate) enum ControlRequest {
+    Hold(SchedulingHold),
+    /// Unpauses the batch and undrains all hosts.
     Release,
     Retry,
     Slots(MachineId, u32),
     AddHost(MachineId),
     AddValues,
-    /// Declares a host dead, if one is switched off.
+    /// Declares a powered-off host dead, if there is one.
     Down,
 }
 
 /// A request after which certain tasks must not start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Hold {
+pub(crate) enum SchedulingHold {
     Pause,
     Drain(MachineId),
     Cancel(TaskId),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Fault {
+pub(crate) enum SimFault {
     /// Kills the foreground process on the local machine, or the daemon on a host.
     KillManager,
     KillAgent,
     PowerLoss,
     /// Kills all processes of a machine without closing their connections. Its disk loses nothing.
     Crash,
-    /// Logs cannot grow.
+    /// Appends to write-ahead logs fail.
     FullDisk,
     /// No file on the local machine can be written.
     FullLocalDisk,
-    /// No file in the project can be written. The batch directory is on another disk.
+    /// Writes in the project directory fail. The batch directory is unaffected, as if it were on another disk.
     FullProjectDisk,
     ResetConnections,
     Isolate,
@@ -235,107 +241,126 @@ pub(crate) enum Fault {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Target {
+pub(crate) enum FaultTarget {
     Machine(MachineId),
-    /// The machine of the manager that started last.
+    /// The machine on which the most recent manager started.
     Manager,
     AllHosts,
 }
 
-impl Scenario {
+impl SimScenario {
     /// Generates the scenario of a seed.
     pub fn generate(seed: u64) -> Self {
-        let random = &mut Random::new(seed).fork();
+        let rng = &mut SeededRng::new(seed).fork();
         let family = FAMILIES[(seed % FAMILIES.len() as u64) as usize];
-        let hosts = if family != Family::Plain && random.chance(12) { 5 } else { random.pick(&[1, 2, 3, 3, 3, 3, 4]) };
-        let local_slots = random.pick(&[0, 0, 0, 1]);
-        let slots: Vec<u32> = [local_slots].into_iter().chain((0..hosts).map(|_| random.pick(&[1, 1, 2]))).collect();
-        let has_only_services = family != Family::Differential && random.chance(12);
-        let mut jobs = if has_only_services { services(random) } else { jobs(random, slots.iter().sum()) };
-        if random.clone().fork().chance(20) {
+        let host_count = if family != ScenarioFamily::Plain && rng.percent_chance(12) {
+            5
+        } else {
+            rng.pick(&[1, 2, 3, 3, 3, 3, 4])
+        };
+        let local_slots = rng.pick(&[0, 0, 0, 1]);
+        let slots: Vec<u32> = [local_slots].into_iter().chain((0..host_count).map(|_| rng.pick(&[1, 1, 2]))).collect();
+        let has_only_services = family != ScenarioFamily::Differential && rng.percent_chance(12);
+        let mut jobs = if has_only_services { generate_services(rng) } else { generate_jobs(rng, slots.iter().sum()) };
+        // Draw from a clone, so that this decision does not affect later draws.
+        if rng.clone().fork().percent_chance(20) {
             jobs.iter_mut().flat_map(|job| &mut job.tasks).for_each(|task| task.output_bytes = 0);
         }
         let mut scenario = Self {
             seed,
-            spare: None,
+            spare_host: None,
             unhealthy_after: Duration::from_secs(3),
-            tags: false,
+            tags_output: false,
             speculates: true,
             halt: None,
             start_delay: Duration::ZERO,
             has_slow_reader: false,
             changes: Vec::new(),
-            lease: Duration::from_secs(random.pick(&[5, 12, 12])),
-            max_latency_ms: random.pick(&[2, 2, 10, 40]),
-            delays: Delays {
-                process_start_ms: random.pick(&[10, 100, 700]),
-                thread_start_ms: random.pick(&[0, 20, 400]),
-                thread_wake_ms: random.pick(&[0, 0, 5, 40]),
+            lease: Duration::from_secs(rng.pick(&[5, 12, 12])),
+            max_latency_ms: rng.pick(&[2, 2, 10, 40]),
+            delays: MaxDelays {
+                process_start_ms: rng.pick(&[10, 100, 700]),
+                thread_start_ms: rng.pick(&[0, 20, 400]),
+                thread_wake_ms: rng.pick(&[0, 0, 5, 40]),
             },
-            keeps_order: random.chance(20),
-            schedule: schedule(random, hosts, has_only_services),
+            keeps_order: rng.percent_chance(20),
+            schedule: generate_schedule(rng, host_count, has_only_services),
             slots,
             jobs,
         };
         match family {
-            Family::Plain => {}
-            Family::Features => {
-                scenario.add_features(random);
-                scenario.add_local_faults(random);
+            ScenarioFamily::Plain => {}
+            ScenarioFamily::Features => {
+                scenario.add_features(rng);
+                scenario.add_local_faults(rng);
             }
-            Family::Differential => {
-                scenario.add_features(random);
-                return scenario.into_differential(random);
+            ScenarioFamily::Differential => {
+                scenario.add_features(rng);
+                return scenario.into_differential(rng);
             }
         }
-        if !has_only_services && random.chance(40) {
-            scenario.add_controls(random, hosts);
+        if !has_only_services && rng.percent_chance(40) {
+            scenario.add_controls(rng, host_count);
         }
         scenario
     }
 
-    fn add_controls(&mut self, random: &mut Random, hosts: usize) {
+    fn add_controls(&mut self, rng: &mut SeededRng, host_count: usize) {
         let mut controls = Vec::new();
-        // Three or five hosts may all be needed as manager replicas.
-        if matches!(hosts, 2 | 4) && random.chance(60) {
-            self.spare = Some(MachineId(hosts));
-            controls.push((random.millis(200, 6_000), Control::AddHost(MachineId(hosts))));
+        // With three or five hosts, every host may be needed as a manager replica, so none can be a spare.
+        if matches!(host_count, 2 | 4) && rng.percent_chance(60) {
+            self.spare_host = Some(MachineId(host_count));
+            controls.push((rng.millis_between(200, 6_000), ControlRequest::AddHost(MachineId(host_count))));
         }
-        for _ in 0..random.between(1, 4) {
-            let host = MachineId(random.between(1, hosts as u64) as usize);
-            let job = random.between(1, self.jobs.len() as u64) - 1;
-            let index = random.between(1, self.jobs[job as usize].tasks.len() as u64) as u32 - 1;
-            let holds = [Hold::Pause, Hold::Drain(host), Hold::Cancel(TaskId { job: JobId(job as u32), index })];
-            let others =
-                [Control::Retry, Control::Retry, Control::Release, Control::Slots(host, random.pick(&[1, 2, 4]))];
-            controls.push((random.millis(200, 8_000), random.pick(&[&holds.map(Control::Hold)[..], &others].concat())));
+        for _ in 0..rng.between(1, 4) {
+            let host = MachineId(rng.between(1, host_count as u64) as usize);
+            let job = rng.between(1, self.jobs.len() as u64) - 1;
+            let index = rng.between(1, self.jobs[job as usize].tasks.len() as u64) as u32 - 1;
+            let holds = [
+                SchedulingHold::Pause,
+                SchedulingHold::Drain(host),
+                SchedulingHold::Cancel(TaskId { job: JobId(job as u32), index }),
+            ];
+            let other_controls = [
+                ControlRequest::Retry,
+                ControlRequest::Retry,
+                ControlRequest::Release,
+                ControlRequest::Slots(host, rng.pick(&[1, 2, 4])),
+            ];
+            controls.push((
+                rng.millis_between(200, 8_000),
+                rng.pick(&[&holds.map(ControlRequest::Hold)[..], &other_controls].concat()),
+            ));
         }
-        if let Some(job) = self.jobs.first_mut().filter(|job| job.kind != JobKind::Service && random.chance(40)) {
-            job.tasks.iter_mut().take(3).for_each(|task| task.failures = (job.retries + 1) * random.pick(&[1, 1, 2]));
-            controls.extend([(); 3].map(|()| (random.millis(1_000, 9_000), Control::Retry)));
+        if let Some(job) = self.jobs.first_mut().filter(|job| job.kind != JobKind::Service && rng.percent_chance(40)) {
+            job.tasks.iter_mut().take(3).for_each(|task| task.failure_count = (job.retries + 1) * rng.pick(&[1, 1, 2]));
+            controls.extend([(); 3].map(|()| (rng.millis_between(1_000, 9_000), ControlRequest::Retry)));
         }
         if let Some(job) =
             self.jobs.first_mut().filter(|job| matches!(job.source, ValueSource::Arguments | ValueSource::File))
         {
-            job.added = random.between(1, 3) as usize;
-            let latest_ms = random.pick(&[600, 8_000, 12_000]);
-            controls.push((random.millis(1, latest_ms), Control::AddValues));
+            job.added_task_count = rng.between(1, 3) as usize;
+            let max_offset_ms = rng.pick(&[600, 8_000, 12_000]);
+            controls.push((rng.millis_between(1, max_offset_ms), ControlRequest::AddValues));
         }
-        for (at, step) in &self.schedule {
-            if matches!(step, Step::Fault(Fault::PowerLoss, ..)) {
-                controls.push((*at + random.millis(1, 2_500), Control::Down));
+        for (offset, step) in &self.schedule {
+            if matches!(step, ScheduleStep::Fault(SimFault::PowerLoss, ..)) {
+                controls.push((*offset + rng.millis_between(1, 2_500), ControlRequest::Down));
             }
         }
-        self.schedule
-            .extend(controls.into_iter().map(|(at, control)| (at, user_step(random, Command::Control(control)))));
-        self.schedule.sort_by_key(|(at, _)| *at);
+        self.schedule.extend(
+            controls
+                .into_iter()
+                .map(|(offset, control)| (offset, generate_user_step(rng, UserCommand::Control(control)))),
+        );
+        self.schedule.sort_by_key(|(offset, _)| *offset);
     }
 
     pub(crate) fn machines(&self) -> impl Iterator<Item = MachineId> + use<> {
         (0..self.slots.len()).map(MachineId)
     }
 
-    pub(crate) fn machine(&self, name: &str) -> MachineId {
+    pub(crate) fn machine_by_name(&self, name: &str) -> MachineId {
         self.machines().find(|machine| machine.name() == name).expect("all hosts are simulated")
     }
 
@@ -351,41 +376,41 @@ impl Scenario {
         self.jobs.iter().any(|job| job.files.has_output() || job.tasks.iter().any(|task| task.output_bytes > 0))
     }
 
-    /// True if the batch runs until it is cancelled.
+    /// Returns true if all jobs are services, in which case the batch runs until it is cancelled.
     pub(crate) fn has_only_services(&self) -> bool {
         self.jobs.iter().all(|job| job.kind == JobKind::Service)
     }
 }
 
-fn services(random: &mut Random) -> Vec<JobPlan> {
-    (0..random.between(1, 2)).map(|_| service(random)).collect()
+fn generate_services(rng: &mut SeededRng) -> Vec<JobPlan> {
+    (0..rng.between(1, 2)).map(|_| generate_service(rng)).collect()
 }
 
-fn service(random: &mut Random) -> JobPlan {
-    let replicas = random.between(1, 3);
-    let replica = |_| TaskPlan { duration: random.millis(10, 800), ..TaskPlan::default() };
-    let tasks = (0..replicas).map(replica).collect();
+fn generate_service(rng: &mut SeededRng) -> JobPlan {
+    let replica_count = rng.between(1, 3);
+    let generate_replica = |_| TaskPlan { duration: rng.millis_between(10, 800), ..TaskPlan::default() };
+    let tasks = (0..replica_count).map(generate_replica).collect();
     JobPlan { kind: JobKind::Service, tasks, ..JobPlan::default() }
 }
 
-fn jobs(random: &mut Random, slots: u32) -> Vec<JobPlan> {
-    let mut jobs: Vec<JobPlan> = random.chance(10).then(|| service(random)).into_iter().collect();
-    let count = random.pick(&[1, 1, 1, 2, 3]);
-    let tasks = random.between(5, 30);
-    // The batch should outlast most of the schedule.
-    let mean_ms = (random.between(5_000, 10_000) * u64::from(slots) / tasks).min(4_000);
-    let failure_percent = random.pick(&[0, 0, 15]);
-    for _ in 0..count {
-        let tasks = (0..tasks.div_ceil(count)).map(|_| task(random, mean_ms, failure_percent)).collect();
-        let follows = jobs.last().is_some_and(|job| job.kind == JobKind::Service || random.chance(60));
+fn generate_jobs(rng: &mut SeededRng, total_slots: u32) -> Vec<JobPlan> {
+    let mut jobs: Vec<JobPlan> = rng.percent_chance(10).then(|| generate_service(rng)).into_iter().collect();
+    let job_count = rng.pick(&[1, 1, 1, 2, 3]);
+    let task_count = rng.between(5, 30);
+    // Choose task durations so that the batch outlasts most of the schedule.
+    let mean_ms = (rng.between(5_000, 10_000) * u64::from(total_slots) / task_count).min(4_000);
+    let failure_percent = rng.pick(&[0, 0, 15]);
+    for _ in 0..job_count {
+        let tasks = (0..task_count.div_ceil(job_count)).map(|_| generate_task(rng, mean_ms, failure_percent)).collect();
+        let has_dependency = jobs.last().is_some_and(|job| job.kind == JobKind::Service || rng.percent_chance(60));
         jobs.push(JobPlan {
-            kind: if random.chance(20) { JobKind::Idempotent } else { JobKind::SideEffects },
-            source: match count == 1 && jobs.is_empty() {
-                true => random.pick(&[ValueSource::Array, ValueSource::Arguments, ValueSource::File]),
+            kind: if rng.percent_chance(20) { JobKind::Idempotent } else { JobKind::SideEffects },
+            source: match job_count == 1 && jobs.is_empty() {
+                true => rng.pick(&[ValueSource::Array, ValueSource::Arguments, ValueSource::File]),
                 false => ValueSource::Array,
             },
-            retries: random.pick(&[0, 1, 2]),
-            after: follows.then(|| jobs.len() - 1),
+            retries: rng.pick(&[0, 1, 2]),
+            dependency: has_dependency.then(|| jobs.len() - 1),
             tasks,
             ..JobPlan::default()
         });
@@ -393,112 +418,121 @@ fn jobs(random: &mut Random, slots: u32) -> Vec<JobPlan> {
     jobs
 }
 
-fn task(random: &mut Random, mean_ms: u64, failure_percent: u64) -> TaskPlan {
-    let output_bytes = match random.between(0, 99) {
+fn generate_task(rng: &mut SeededRng, mean_ms: u64, failure_percent: u64) -> TaskPlan {
+    let output_bytes = match rng.between(0, 99) {
         0..10 => 0,
-        10..92 => random.between(8, 600),
-        92..99 => random.between(15_000, 24_000),
-        _ => random.between(60_000, 150_000),
+        10..92 => rng.between(8, 600),
+        92..99 => rng.between(15_000, 24_000),
+        _ => rng.between(60_000, 150_000),
     };
     TaskPlan {
-        duration: if random.chance(15) { random.millis(1, 30) } else { random.millis(mean_ms / 4, mean_ms * 2) },
+        duration: if rng.percent_chance(15) {
+            rng.millis_between(1, 30)
+        } else {
+            rng.millis_between(mean_ms / 4, mean_ms * 2)
+        },
         output_bytes: output_bytes as usize,
-        writes: random.pick(&[1, 1, 2, 3]),
-        failures: if random.chance(failure_percent) { random.pick(&[1, 1, 2, 3]) } else { 0 },
+        write_count: rng.pick(&[1, 1, 2, 3]),
+        failure_count: if rng.percent_chance(failure_percent) { rng.pick(&[1, 1, 2, 3]) } else { 0 },
         ..TaskPlan::default()
     }
 }
 
-fn managers(random: &mut Random, hosts: usize) -> usize {
-    match hosts {
+fn pick_manager_count(rng: &mut SeededRng, host_count: usize) -> usize {
+    match host_count {
         5 => 5,
-        3.. if random.chance(85) => 3,
+        3.. if rng.percent_chance(85) => 3,
         _ => 1,
     }
 }
 
-fn schedule(random: &mut Random, hosts: usize, has_only_services: bool) -> Vec<(Duration, Step)> {
-    let managers = managers(random, hosts);
-    let first = if random.chance(35) { Command::RunDetached { managers } } else { Command::Run };
-    let mut commands = vec![Command::Attach, Command::Attach, Command::Status, Command::Resume];
-    let mut schedule = vec![(Duration::ZERO, user_step(random, first))];
-    if first == Command::Run && random.chance(70) {
-        schedule.push((random.millis(1, 4_000), user_step(random, Command::Detach { managers })));
-        commands.push(Command::Detach { managers });
+fn generate_schedule(rng: &mut SeededRng, host_count: usize, has_only_services: bool) -> Vec<(Duration, ScheduleStep)> {
+    let managers = pick_manager_count(rng, host_count);
+    let first_command = if rng.percent_chance(35) { UserCommand::RunDetached { managers } } else { UserCommand::Run };
+    let mut commands = vec![UserCommand::Attach, UserCommand::Attach, UserCommand::Status, UserCommand::Resume];
+    let mut schedule = vec![(Duration::ZERO, generate_user_step(rng, first_command))];
+    if first_command == UserCommand::Run && rng.percent_chance(70) {
+        schedule.push((rng.millis_between(1, 4_000), generate_user_step(rng, UserCommand::Detach { managers })));
+        commands.push(UserCommand::Detach { managers });
     }
-    if random.chance(25) {
-        schedule.push((random.millis(500, 8_000), user_step(random, Command::Cancel)));
+    if rng.percent_chance(25) {
+        schedule.push((rng.millis_between(500, 8_000), generate_user_step(rng, UserCommand::Cancel)));
     }
-    if random.chance(10) {
-        schedule.push((random.millis(1, 6_000), Step::Interrupt));
+    if rng.percent_chance(10) {
+        schedule.push((rng.millis_between(1, 6_000), ScheduleStep::Interrupt));
     }
     if has_only_services {
-        commands.extend([Command::Update; 5]);
+        commands.extend([UserCommand::Update; 5]);
     }
-    for _ in 0..random.between(0, 5) {
-        let command = random.pick(&commands);
-        schedule.push((random.millis(1, 9_000), user_step(random, command)));
+    for _ in 0..rng.between(0, 5) {
+        let command = rng.pick(&commands);
+        schedule.push((rng.millis_between(1, 9_000), generate_user_step(rng, command)));
     }
-    for _ in 0..random.pick(&[0, 0, 1, 1, 2, 2, 3, 5]) {
+    for _ in 0..rng.pick(&[0, 0, 1, 1, 2, 2, 3, 5]) {
         // Half of the faults follow another step closely, to hit handovers and recoveries.
-        let at = match random.chance(50) {
-            true => random.pick(&schedule).0 + random.millis(1, 1_500),
-            false => random.millis(1, 9_000),
+        let offset = match rng.percent_chance(50) {
+            true => rng.pick(&schedule).0 + rng.millis_between(1, 1_500),
+            false => rng.millis_between(1, 9_000),
         };
-        schedule.push((at, fault(random, hosts)));
+        schedule.push((offset, generate_fault(rng, host_count)));
     }
-    schedule.sort_by_key(|(at, _)| *at);
+    schedule.sort_by_key(|(offset, _)| *offset);
     schedule
 }
 
-fn user_step(random: &mut Random, command: Command) -> Step {
-    let (percent, limits_ms) = match command {
-        Command::Run | Command::Resume => (15, [1_000, 3_000, 6_000]),
-        Command::Attach => (50, [300, 2_000, 5_000]),
+fn generate_user_step(rng: &mut SeededRng, command: UserCommand) -> ScheduleStep {
+    let (kill_percent, max_lifetimes_ms) = match command {
+        UserCommand::Run | UserCommand::Resume => (15, [1_000, 3_000, 6_000]),
+        UserCommand::Attach => (50, [300, 2_000, 5_000]),
         _ => (20, [60, 400, 2_000]),
     };
-    let limit_ms = random.pick(&limits_ms);
-    Step::User(command, random.chance(percent).then(|| random.millis(1, limit_ms)))
+    let max_lifetime_ms = rng.pick(&max_lifetimes_ms);
+    ScheduleStep::User(command, rng.percent_chance(kill_percent).then(|| rng.millis_between(1, max_lifetime_ms)))
 }
 
-fn fault(random: &mut Random, hosts: usize) -> Step {
-    let [machine, peer] = [(); 2].map(|()| MachineId(random.between(0, hosts as u64) as usize));
-    let fault = random.pick(&[
-        Fault::KillManager,
-        Fault::KillManager,
-        Fault::KillAgent,
-        Fault::PowerLoss,
-        Fault::PowerLoss,
-        Fault::FullDisk,
-        Fault::ResetConnections,
-        Fault::Isolate,
-        Fault::DropIncoming,
-        Fault::DropOutgoing,
-        Fault::CutLink(peer),
+fn generate_fault(rng: &mut SeededRng, host_count: usize) -> ScheduleStep {
+    let [machine, peer] = [(); 2].map(|()| MachineId(rng.between(0, host_count as u64) as usize));
+    let fault = rng.pick(&[
+        SimFault::KillManager,
+        SimFault::KillManager,
+        SimFault::KillAgent,
+        SimFault::PowerLoss,
+        SimFault::PowerLoss,
+        SimFault::FullDisk,
+        SimFault::ResetConnections,
+        SimFault::Isolate,
+        SimFault::DropIncoming,
+        SimFault::DropOutgoing,
+        SimFault::CutLink(peer),
     ]);
-    let target = match random.between(0, 99) {
-        0..45 => Target::Manager,
-        45..93 => Target::Machine(machine),
-        _ => Target::AllHosts,
+    let target = match rng.between(0, 99) {
+        0..45 => FaultTarget::Manager,
+        45..93 => FaultTarget::Machine(machine),
+        _ => FaultTarget::AllHosts,
     };
-    let limit_ms = random.pick(&[500, 3_000, 3_000, 8_000]);
-    Step::Fault(fault, target, random.millis(50, limit_ms))
+    let max_duration_ms = rng.pick(&[500, 3_000, 3_000, 8_000]);
+    ScheduleStep::Fault(fault, target, rng.millis_between(50, max_duration_ms))
 }
 
-impl fmt::Display for Scenario {
+impl fmt::Display for SimScenario {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { slots, lease, max_latency_ms, delays, .. } = self;
         writeln!(formatter, "  slots {slots:?}, lease {lease:?}, latency {max_latency_ms} ms, {delays:?}")?;
         let Self { keeps_order, has_slow_reader, halt, start_delay, .. } = self;
         writeln!(formatter, "  ordered {keeps_order}, slow reader {has_slow_reader}, {halt:?}, delay {start_delay:?}")?;
-        for (index, JobPlan { kind, source, retries, after, tasks, files, retry_wait, .. }) in
+        for (index, JobPlan { kind, source, retries, dependency, tasks, files, retry_wait, .. }) in
             self.jobs.iter().enumerate()
         {
-            let tasks = tasks.len();
-            writeln!(formatter, "  job {index}: {tasks} x {kind:?}, {source:?}, {retries} retries, after {after:?}")?;
+            let task_count = tasks.len();
+            writeln!(
+                formatter,
+                "  job {index}: {task_count} x {kind:?}, {source:?}, {retries} retries, after {dependency:?}"
+            )?;
             writeln!(formatter, "    retry wait {retry_wait:?}, {files:?}")?;
         }
         self.changes.iter().try_for_each(|change| writeln!(formatter, "  {change:?}"))?;
-        self.schedule.iter().try_for_each(|(at, step)| writeln!(formatter, "  {:6.3} {step:?}", at.as_secs_f64()))
+        self.schedule
+            .iter()
+            .try_for_each(|(offset, step)| writeln!(formatter, "  {:6.3} {step:?}", offset.as_secs_f64()))
     }
 }

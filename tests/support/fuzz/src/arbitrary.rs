@@ -1,7 +1,9 @@
-//! Generates a value of any type that serde can deserialize. Unlike bolero's `TypeGenerator`, this needs no derive on the product's
-//! types, and so it also covers messages that are added later.
+//! Generates a value of any type that serde can deserialize.
+//!
+//! Unlike bolero's `TypeGenerator`, this needs no derive on the types under test, so new message types are covered
+//! automatically.
 
-use serde::de::value::{Error as Refused, U32Deserializer};
+use serde::de::value::{Error as ValueError, U32Deserializer};
 use serde::de::{
     DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, Error, IntoDeserializer, MapAccess, SeqAccess,
     VariantAccess, Visitor,
@@ -10,47 +12,49 @@ use serde::forward_to_deserialize_any;
 
 use crate::draw;
 
-/// A usual list has fewer items than this.
-const FEW: usize = 4;
-/// A rare long list has fewer items than this.
-const MANY: usize = 200;
+/// Exclusive upper bound on the length of most sequences.
+const SHORT_LENGTH_LIMIT: usize = 4;
+/// Exclusive upper bound on the length of the occasional long sequence.
+const LONG_LENGTH_LIMIT: usize = 200;
 
-/// Most tries to make a value that its type accepts.
-const MAX_TRIES: usize = 10_000;
+/// Maximum number of attempts to generate a value that passes the type's validation.
+const MAX_ATTEMPTS: usize = 10_000;
 
-/// Makes a random value of a type.
+/// Generates a random value of type `T`.
 ///
 /// # Panics
-/// The type refuses all values of the shape that it asked for.
+/// Panics if `T` rejects every generated value.
 pub fn value<T: DeserializeOwned>() -> T {
-    // Derived types take whatever has their shape, but some within them don't: a duration may be too long.
-    let mut tries = (0..MAX_TRIES).map(|_| T::deserialize(Source));
-    tries.find_map(Result::ok).expect("a value that the type accepts")
+    // Derived `Deserialize` impls accept any value of the right shape, but some field types validate their input. For
+    // example, a `Duration` can overflow.
+    let mut attempts = (0..MAX_ATTEMPTS).map(|_| T::deserialize(RandomDeserializer));
+    attempts.find_map(Result::ok).expect("the type should accept at least one generated value")
 }
 
-struct Source;
+/// A deserializer that produces random data in whatever shape the type requests.
+struct RandomDeserializer;
 
-fn length() -> usize {
-    draw::below(if draw::one_in(50) { MANY } else { FEW })
+fn random_length() -> usize {
+    draw::below(if draw::one_in(50) { LONG_LENGTH_LIMIT } else { SHORT_LENGTH_LIMIT })
 }
 
-fn text() -> String {
-    (0..length()).map(|_| draw::pick(&['a', '/', '.', '\0', '\u{1b}', '\u{e4}', '\u{1f600}'])).collect()
+fn random_text() -> String {
+    (0..random_length()).map(|_| draw::pick(&['a', '/', '.', '\0', '\u{1b}', '\u{e4}', '\u{1f600}'])).collect()
 }
 
-/// Defines one method for each kind of number.
-macro_rules! numbers {
+/// Defines a `Deserializer` method for each numeric type.
+macro_rules! deserialize_numbers {
     ($($method:ident $visit:ident $kind:ty,)*) => {$(
-        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
+        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ValueError> {
             visitor.$visit(draw::number() as $kind)
         }
     )*};
 }
 
-impl<'de> Deserializer<'de> for Source {
-    type Error = Refused;
+impl<'de> Deserializer<'de> for RandomDeserializer {
+    type Error = ValueError;
 
-    numbers! {
+    deserialize_numbers! {
         deserialize_i8 visit_i8 i8,
         deserialize_i16 visit_i16 i16,
         deserialize_i32 visit_i32 i32,
@@ -63,69 +67,69 @@ impl<'de> Deserializer<'de> for Source {
         deserialize_f64 visit_f64 f64,
     }
 
-    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Refused> {
-        Err(Refused::custom("a type that doesn't say what it is"))
+    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, ValueError> {
+        Err(ValueError::custom("a type that doesn't say what it is"))
     }
 
-    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
+    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ValueError> {
         visitor.visit_bool(draw::one_in(2))
     }
 
-    fn deserialize_char<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
+    fn deserialize_char<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ValueError> {
         visitor.visit_char(draw::pick(&['a', '\0', '\u{1f600}']))
     }
 
-    fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
-        visitor.visit_string(text())
+    fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ValueError> {
+        visitor.visit_string(random_text())
     }
 
-    fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
+    fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ValueError> {
         self.deserialize_str(visitor)
     }
 
-    fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
-        visitor.visit_byte_buf(draw::bytes(MANY))
+    fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ValueError> {
+        visitor.visit_byte_buf(draw::bytes(LONG_LENGTH_LIMIT))
     }
 
-    fn deserialize_byte_buf<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
+    fn deserialize_byte_buf<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ValueError> {
         self.deserialize_bytes(visitor)
     }
 
-    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ValueError> {
         if draw::one_in(2) { visitor.visit_none() } else { visitor.visit_some(self) }
     }
 
-    fn deserialize_unit<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
+    fn deserialize_unit<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ValueError> {
         visitor.visit_unit()
     }
 
-    fn deserialize_unit_struct<V: Visitor<'de>>(self, _: &'static str, visitor: V) -> Result<V::Value, Refused> {
+    fn deserialize_unit_struct<V: Visitor<'de>>(self, _: &'static str, visitor: V) -> Result<V::Value, ValueError> {
         visitor.visit_unit()
     }
 
-    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &'static str, visitor: V) -> Result<V::Value, Refused> {
+    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &'static str, visitor: V) -> Result<V::Value, ValueError> {
         visitor.visit_newtype_struct(self)
     }
 
-    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
-        visitor.visit_seq(Items { left: length() })
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ValueError> {
+        visitor.visit_seq(RandomItems { remaining: random_length() })
     }
 
-    fn deserialize_tuple<V: Visitor<'de>>(self, left: usize, visitor: V) -> Result<V::Value, Refused> {
-        visitor.visit_seq(Items { left })
+    fn deserialize_tuple<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, ValueError> {
+        visitor.visit_seq(RandomItems { remaining: len })
     }
 
     fn deserialize_tuple_struct<V: Visitor<'de>>(
         self,
         _: &'static str,
-        left: usize,
+        len: usize,
         visitor: V,
-    ) -> Result<V::Value, Refused> {
-        self.deserialize_tuple(left, visitor)
+    ) -> Result<V::Value, ValueError> {
+        self.deserialize_tuple(len, visitor)
     }
 
-    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
-        visitor.visit_map(Items { left: length() })
+    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ValueError> {
+        visitor.visit_map(RandomItems { remaining: random_length() })
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -133,7 +137,7 @@ impl<'de> Deserializer<'de> for Source {
         _: &'static str,
         fields: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Refused> {
+    ) -> Result<V::Value, ValueError> {
         self.deserialize_tuple(fields.len(), visitor)
     }
 
@@ -142,8 +146,8 @@ impl<'de> Deserializer<'de> for Source {
         _: &'static str,
         variants: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Refused> {
-        visitor.visit_enum(Variant(draw::below(variants.len()) as u32))
+    ) -> Result<V::Value, ValueError> {
+        visitor.visit_enum(RandomVariant(draw::below(variants.len()) as u32))
     }
 
     forward_to_deserialize_any! { identifier ignored_any }
@@ -153,60 +157,64 @@ impl<'de> Deserializer<'de> for Source {
     }
 }
 
-struct Items {
-    left: usize,
+struct RandomItems {
+    remaining: usize,
 }
 
-impl<'de> SeqAccess<'de> for Items {
-    type Error = Refused;
+impl<'de> SeqAccess<'de> for RandomItems {
+    type Error = ValueError;
 
-    fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, Refused> {
-        let Some(left) = self.left.checked_sub(1) else { return Ok(None) };
-        self.left = left;
-        seed.deserialize(Source).map(Some)
+    fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, ValueError> {
+        let Some(remaining) = self.remaining.checked_sub(1) else { return Ok(None) };
+        self.remaining = remaining;
+        seed.deserialize(RandomDeserializer).map(Some)
     }
 }
 
-impl<'de> MapAccess<'de> for Items {
-    type Error = Refused;
+impl<'de> MapAccess<'de> for RandomItems {
+    type Error = ValueError;
 
-    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, Refused> {
+    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, ValueError> {
         self.next_element_seed(seed)
     }
 
-    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Refused> {
-        seed.deserialize(Source)
+    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, ValueError> {
+        seed.deserialize(RandomDeserializer)
     }
 }
 
-struct Variant(u32);
+struct RandomVariant(u32);
 
-impl<'de> EnumAccess<'de> for Variant {
-    type Error = Refused;
-    type Variant = Source;
+impl<'de> EnumAccess<'de> for RandomVariant {
+    type Error = ValueError;
+    type Variant = RandomDeserializer;
 
-    fn variant_seed<V: DeserializeSeed<'de>>(self, seed: V) -> Result<(V::Value, Source), Refused> {
-        let number: U32Deserializer<Refused> = self.0.into_deserializer();
-        Ok((seed.deserialize(number)?, Source))
+    fn variant_seed<V: DeserializeSeed<'de>>(self, seed: V) -> Result<(V::Value, RandomDeserializer), ValueError> {
+        let index: U32Deserializer<ValueError> = self.0.into_deserializer();
+        Ok((seed.deserialize(index)?, RandomDeserializer))
     }
 }
 
-impl<'de> VariantAccess<'de> for Source {
-    type Error = Refused;
+impl<'de> VariantAccess<'de> for RandomDeserializer {
+    type Error = ValueError;
 
-    fn unit_variant(self) -> Result<(), Refused> {
+    fn unit_variant(self) -> Result<(), ValueError> {
         Ok(())
     }
 
-    fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value, Refused> {
+    fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value, ValueError> {
         seed.deserialize(self)
     }
 
-    fn tuple_variant<V: Visitor<'de>>(self, left: usize, visitor: V) -> Result<V::Value, Refused> {
-        self.deserialize_tuple(left, visitor)
+    fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, ValueError> {
+        self.deserialize_tuple(len, visitor)
     }
 
-    fn struct_variant<V: Visitor<'de>>(self, fields: &'static [&'static str], visitor: V) -> Result<V::Value, Refused> {
+    fn struct_variant<V: Visitor<'de>>(
+        self,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, ValueError> {
         self.deserialize_tuple(fields.len(), visitor)
     }
 }
@@ -221,16 +229,16 @@ mod tests {
     use super::*;
 
     #[derive(Debug, Deserialize, PartialEq)]
-    enum Shape {
-        Nothing,
-        One(u8),
-        Two(bool, Option<String>),
-        Named { list: Vec<[u8; 2]>, text: String },
+    enum SampleEnum {
+        Unit,
+        Newtype(u8),
+        Tuple(bool, Option<String>),
+        Struct { list: Vec<[u8; 2]>, text: String },
     }
 
     #[test]
-    fn every_variant_is_generated() {
-        let variants: HashSet<_> = (0..1_000).map(|_| discriminant(&value::<Shape>())).collect();
+    fn generates_every_variant() {
+        let variants: HashSet<_> = (0..1_000).map(|_| discriminant(&value::<SampleEnum>())).collect();
         assert_eq!(variants.len(), 4);
     }
 }

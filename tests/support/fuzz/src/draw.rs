@@ -1,19 +1,20 @@
-//! Draws the parts of an input from bolero's current driver.
+//! Draws random numbers, bytes and text from bolero's current driver.
 
 use bolero::{Any, any};
 
-/// Numbers at the limits of types and encodings, where code often changes its behavior.
-const EDGES: [u64; 12] = [0, 1, 2, 127, 255, 256, 65_535, 1 << 20, u32::MAX as u64, 1 << 32, i64::MAX as u64, u64::MAX];
+/// Values at the limits of integer types and encodings, where code often changes its behavior.
+const BOUNDARY_VALUES: [u64; 12] =
+    [0, 1, 2, 127, 255, 256, 65_535, 1 << 20, u32::MAX as u64, 1 << 32, i64::MAX as u64, u64::MAX];
 
-/// Draws a number below `end`, which must not be 0.
-pub fn below(end: usize) -> usize {
-    (0..end).any()
+/// Draws a number in `0..limit`. `limit` must not be 0.
+pub fn below(limit: usize) -> usize {
+    (0..limit).any()
 }
 
-/// Returns true in one of `cases` draws, on average.
-pub fn one_in(cases: usize) -> bool {
+/// Returns `true` with a probability of 1 in `n`.
+pub fn one_in(n: usize) -> bool {
     // A driver that has run out of bytes draws zeros, which must not select the rare case.
-    below(cases) == cases - 1
+    below(n) == n - 1
 }
 
 /// Draws one of the choices.
@@ -21,21 +22,21 @@ pub fn pick<T: Copy>(choices: &[T]) -> T {
     choices[below(choices.len())]
 }
 
-/// Draws a number that is often small or at a limit.
+/// Draws a number, biased toward small values and boundary values.
 pub fn number() -> u64 {
     match below(4) {
         0 | 1 => below(8) as u64,
-        2 => pick(&EDGES),
+        2 => pick(&BOUNDARY_VALUES),
         _ => any(),
     }
 }
 
-/// Draws fewer than `end` bytes.
-pub fn bytes(end: usize) -> Vec<u8> {
-    (0..below(end)).map(|_| any()).collect()
+/// Draws fewer than `limit` bytes.
+pub fn bytes(limit: usize) -> Vec<u8> {
+    (0..below(limit)).map(|_| any()).collect()
 }
 
-/// Draws fewer than `end` pieces, and joins them.
-pub fn text(pieces: &[&str], end: usize) -> String {
-    (0..below(end)).map(|_| pick(pieces)).collect()
+/// Draws fewer than `limit` fragments and concatenates them.
+pub fn text(fragments: &[&str], limit: usize) -> String {
+    (0..below(limit)).map(|_| pick(fragments)).collect()
 }

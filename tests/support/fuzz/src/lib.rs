@@ -1,8 +1,8 @@
-//! Runs fuzz targets with bolero, and adds what it lacks: fixed seeds, and limits on time and memory. The targets are in each crate's
+//! Runs fuzz targets with bolero, adding fixed seeds and limits on time and memory. The targets are in each crate's
 //! `fuzz` modules.
 //!
-//! - [`draw`]: numbers, bytes and text.
-//! - [`arbitrary`]: a value of any type that serde can deserialize.
+//! - [`draw`]: generates numbers, bytes and text.
+//! - [`arbitrary`]: generates a value of any type that serde can deserialize.
 //! - [`mutate`]: corrupts valid input.
 
 #![expect(unexpected_cfgs, reason = "cargo-bolero sets `fuzzing`")]
@@ -26,15 +26,16 @@ use bolero::{BorrowedInput, ByteSliceGenerator, DefaultEngine, TestTarget};
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::SeedableRng;
 
-const INPUTS_VARIABLE: &str = "TITAN_FUZZ_INPUTS";
-const SEED_VARIABLE: &str = "TITAN_FUZZ_SEED";
-const DEFAULT_INPUTS: u64 = 4_000;
-/// An input that takes longer counts as a hang.
+const INPUTS_ENV_VAR: &str = "TITAN_FUZZ_INPUTS";
+const SEED_ENV_VAR: &str = "TITAN_FUZZ_SEED";
+const DEFAULT_INPUT_COUNT: u64 = 4_000;
+/// An input that runs longer than this is treated as a hang.
 const INPUT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Runs a fuzz target many times. The target is a closure that draws one input and passes it to the code under test.
+/// Runs a fuzz target repeatedly. The target is a closure that generates one input and passes it to the code under
+/// test.
 ///
-/// The report of a failure shows the seed under `Input`.
+/// A failure report shows the seed under `Input`.
 #[macro_export]
 macro_rules! check {
     ($target:expr) => {
@@ -49,9 +50,10 @@ pub fn run(engine: TestTarget<ByteSliceGenerator, DefaultEngine, BorrowedInput>,
         engine.run(|| (*target)());
         return;
     }
-    // bolero takes its seeds from the operating system, so a repeatable run has it enumerate a range of seeds instead.
-    let first = variable(SEED_VARIABLE).unwrap_or(0);
-    let seeds = first..first.saturating_add(variable(INPUTS_VARIABLE).unwrap_or(DEFAULT_INPUTS));
+    // bolero gets its seeds from the operating system. To make runs reproducible, enumerate a fixed range of seeds
+    // instead.
+    let first_seed = read_env_number(SEED_ENV_VAR).unwrap_or(0);
+    let seeds = first_seed..first_seed.saturating_add(read_env_number(INPUTS_ENV_VAR).unwrap_or(DEFAULT_INPUT_COUNT));
     let options = Options::default().with_max_len(usize::MAX);
     let watchdog = start_watchdog();
     engine.exhaustive().with_generator(seeds).cloned().for_each(|seed: u64| {
@@ -60,33 +62,33 @@ pub fn run(engine: TestTarget<ByteSliceGenerator, DefaultEngine, BorrowedInput>,
     });
 }
 
-/// Runs `code`, and asserts that this thread never has more than `limit_bytes` of new memory allocated meanwhile.
+/// Runs `body` and asserts that its peak allocation on this thread is at most `limit_bytes`.
 #[track_caller]
-pub fn with_memory_limit(limit_bytes: usize, code: impl FnOnce()) {
-    let peak_bytes = allocation_counter::measure(code).bytes_max;
+pub fn with_memory_limit(limit_bytes: usize, body: impl FnOnce()) {
+    let peak_bytes = allocation_counter::measure(body).bytes_max;
     assert!(peak_bytes <= limit_bytes as u64, "allocated {peak_bytes} bytes, but the limit is {limit_bytes}");
 }
 
-fn variable(name: &str) -> Option<u64> {
+fn read_env_number(name: &str) -> Option<u64> {
     let text = env::var(name).ok()?;
     Some(text.parse().unwrap_or_else(|_| panic!("{name}: '{text}' is not a number")))
 }
 
-/// Starts a thread that receives the seed of each input, and aborts the process if the next one is overdue.
+/// Starts a thread that receives the seed of each input, and aborts the process if an input exceeds [`INPUT_TIMEOUT`].
 fn start_watchdog() -> Sender<u64> {
     let (sender, seeds) = mpsc::channel();
-    let test = thread::current();
+    let test_thread = thread::current();
     thread::spawn(move || {
         let Ok(mut seed) = seeds.recv() else { return };
         loop {
             match seeds.recv_timeout(INPUT_TIMEOUT) {
-                Ok(next) => seed = next,
+                Ok(next_seed) => seed = next_seed,
                 Err(RecvTimeoutError::Disconnected) => return,
                 Err(RecvTimeoutError::Timeout) => break,
             }
         }
-        // The test harness would capture `eprintln!`, and the abort would discard it.
-        let _ = writeln!(io::stderr(), "{} hangs with {SEED_VARIABLE}={seed}", test.name().unwrap_or_default());
+        // Write to stderr directly: the test harness captures `eprintln!`, and aborting discards captured output.
+        let _ = writeln!(io::stderr(), "{} hangs with {SEED_ENV_VAR}={seed}", test_thread.name().unwrap_or_default());
         process::abort();
     });
     sender
@@ -100,18 +102,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_memory_limit_applies_to_the_peak() {
+    fn memory_limit_applies_to_peak_usage() {
         with_memory_limit(1_000, || (0..10).for_each(|_| drop(black_box(vec![0_u8; 1_000]))));
     }
 
     #[test]
     #[should_panic = "allocated 1500 bytes"]
-    fn exceeding_the_memory_limit_fails() {
+    fn exceeding_memory_limit_panics() {
         with_memory_limit(1_499, || drop(black_box([vec![0_u8; 1_000], vec![0_u8; 500]])));
     }
 
     #[test]
-    fn each_run_has_the_same_inputs() {
+    fn inputs_are_deterministic() {
         let runs = [(); 2].map(|()| RefCell::new(Vec::new()));
         for inputs in &runs {
             check!(|| inputs.borrow_mut().push(draw::bytes(20)));

@@ -1,73 +1,75 @@
-//! Makes bytes that are almost right: valid ones are cut, flipped, repeated and spliced, and lengths in them are overwritten.
+//! Corrupts valid input by truncating it, flipping bits, inserting, removing or duplicating chunks, and overwriting
+//! length fields.
 
 use crate::draw;
 
-/// An input is changed fewer times than this.
-const MAX_CHANGES: usize = 6;
-/// A piece of bytes that is taken out, put in or repeated at once is shorter than this.
-const MAX_PIECE_BYTES: usize = 64;
+/// Exclusive upper bound on the number of mutations per input.
+const MAX_MUTATIONS: usize = 6;
+/// Exclusive upper bound on the size of a chunk that one mutation removes, inserts or duplicates.
+const MAX_CHUNK_BYTES: usize = 64;
 
-/// Changes bytes in a few random places, or nowhere.
+/// Applies zero or more random mutations to `bytes`.
 pub fn bytes(bytes: &mut Vec<u8>) {
-    for _ in 0..draw::below(MAX_CHANGES) {
-        change(bytes);
+    for _ in 0..draw::below(MAX_MUTATIONS) {
+        mutate_once(bytes);
     }
 }
 
-/// Changes a text in a few random places, or nowhere. Puts in the given pieces, removes parts of the text, or repeats them.
-pub fn text(text: &mut String, pieces: &[&str]) {
-    for _ in 0..draw::below(MAX_CHANGES) {
-        let at = place(text);
-        let end = place(text);
-        let range = at.min(end)..at.max(end);
-        let piece = draw::pick(pieces);
+/// Applies zero or more random mutations to `text`. A mutation inserts one of `fragments`, or replaces, removes or
+/// duplicates a substring.
+pub fn text(text: &mut String, fragments: &[&str]) {
+    for _ in 0..draw::below(MAX_MUTATIONS) {
+        let offset = random_char_boundary(text);
+        let other_offset = random_char_boundary(text);
+        let range = offset.min(other_offset)..offset.max(other_offset);
+        let fragment = draw::pick(fragments);
         match draw::below(4) {
-            0 => text.insert_str(at, piece),
-            1 => text.replace_range(range, piece),
-            2 if range.len() < MAX_PIECE_BYTES => text.replace_range(range, ""),
+            0 => text.insert_str(offset, fragment),
+            1 => text.replace_range(range, fragment),
+            2 if range.len() < MAX_CHUNK_BYTES => text.replace_range(range, ""),
             _ => {
-                let own = text[range].to_owned();
-                text.insert_str(place(text), &own);
+                let substring = text[range].to_owned();
+                text.insert_str(random_char_boundary(text), &substring);
             }
         }
     }
 }
 
-fn place(text: &str) -> usize {
-    let mut at = draw::below(text.len() + 1);
-    while !text.is_char_boundary(at) {
-        at -= 1;
+fn random_char_boundary(text: &str) -> usize {
+    let mut offset = draw::below(text.len() + 1);
+    while !text.is_char_boundary(offset) {
+        offset -= 1;
     }
-    at
+    offset
 }
 
-fn change(bytes: &mut Vec<u8>) {
-    let at = draw::below(bytes.len() + 1);
-    let end = (at + draw::below(MAX_PIECE_BYTES)).min(bytes.len());
+fn mutate_once(bytes: &mut Vec<u8>) {
+    let offset = draw::below(bytes.len() + 1);
+    let end = (offset + draw::below(MAX_CHUNK_BYTES)).min(bytes.len());
     match draw::below(8) {
-        0 => bytes.truncate(at),
-        1 => drop(bytes.drain(at..end)),
-        2 => drop(bytes.splice(at..at, draw::bytes(MAX_PIECE_BYTES))),
+        0 => bytes.truncate(offset),
+        1 => drop(bytes.drain(offset..end)),
+        2 => drop(bytes.splice(offset..offset, draw::bytes(MAX_CHUNK_BYTES))),
         3 => {
-            let piece = bytes[at..end].to_vec();
-            let to = draw::below(bytes.len() + 1);
-            bytes.splice(to..to, piece);
+            let chunk = bytes[offset..end].to_vec();
+            let destination = draw::below(bytes.len() + 1);
+            bytes.splice(destination..destination, chunk);
         }
-        // The overwritten bytes are often a length.
-        4 => overwrite(bytes, at, &(draw::number() as u32).to_le_bytes()),
-        5 => overwrite(bytes, at, &draw::number().to_le_bytes()),
-        _ => flip(bytes),
+        // These two arms write integers, because the overwritten bytes are often a length field.
+        4 => overwrite(bytes, offset, &(draw::number() as u32).to_le_bytes()),
+        5 => overwrite(bytes, offset, &draw::number().to_le_bytes()),
+        _ => flip_random_bit(bytes),
     }
 }
 
-fn overwrite(bytes: &mut [u8], at: usize, with: &[u8]) {
-    let length = with.len().min(bytes.len() - at);
-    bytes[at..at + length].copy_from_slice(&with[..length]);
+fn overwrite(bytes: &mut [u8], offset: usize, replacement: &[u8]) {
+    let length = replacement.len().min(bytes.len() - offset);
+    bytes[offset..offset + length].copy_from_slice(&replacement[..length]);
 }
 
-fn flip(bytes: &mut [u8]) {
+fn flip_random_bit(bytes: &mut [u8]) {
     if !bytes.is_empty() {
-        let at = draw::below(bytes.len());
-        bytes[at] ^= 1 << draw::below(8);
+        let offset = draw::below(bytes.len());
+        bytes[offset] ^= 1 << draw::below(8);
     }
 }

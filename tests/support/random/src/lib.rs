@@ -1,7 +1,8 @@
 //! Seeded random numbers for tests and the simulation.
 //!
-//! A seed must give the same draws on every machine and in every version, because regression tests name the seeds that found rare races.
-//! `rand_xoshiro` keeps its streams stable. The distributions of `rand` may change in any minor version, so the few that tests need are here.
+//! A seed must produce the same sequence on every machine and in every version, because regression tests hard-code the
+//! seeds that exposed rare races. The output of `rand_xoshiro` is stable, but the distributions in `rand` may change in
+//! any minor version. This crate therefore implements the few distributions that tests need.
 
 use std::time::Duration;
 
@@ -10,16 +11,16 @@ use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 
 /// A seeded random number generator.
 #[derive(Debug, Clone)]
-pub struct Random(SplitMix64);
+pub struct SeededRng(SplitMix64);
 
-impl Random {
-    /// Creates the generator for a seed.
+impl SeededRng {
+    /// Creates a generator from a seed.
     pub fn new(seed: u64) -> Self {
         Self(SplitMix64::seed_from_u64(seed))
     }
 
-    /// Returns the next number.
-    pub fn draw(&mut self) -> u64 {
+    /// Returns a uniformly distributed `u64`.
+    pub fn next_u64(&mut self) -> u64 {
         self.0.next_u64()
     }
 
@@ -33,16 +34,16 @@ impl Random {
 
     /// Returns a number in `low..=high`.
     pub fn between(&mut self, low: u64, high: u64) -> u64 {
-        low + self.draw() % (high - low + 1)
+        low + self.next_u64() % (high - low + 1)
     }
 
-    /// Returns true with the given probability.
-    pub fn chance(&mut self, percent: u64) -> bool {
+    /// Returns `true` with a probability of `percent` percent.
+    pub fn percent_chance(&mut self, percent: u64) -> bool {
         self.between(0, 99) < percent
     }
 
-    /// Returns a duration of `low..=high` milliseconds, the resolution of tokio's timers.
-    pub fn millis(&mut self, low: u64, high: u64) -> Duration {
+    /// Returns a duration of `low..=high` whole milliseconds. Tokio's timers have millisecond resolution.
+    pub fn millis_between(&mut self, low: u64, high: u64) -> Duration {
         Duration::from_millis(self.between(low, high))
     }
 
@@ -51,16 +52,16 @@ impl Random {
         choices[self.between(0, choices.len() as u64 - 1) as usize]
     }
 
-    /// Splits off an independent generator, so that extra draws from one do not change the other.
+    /// Derives an independent generator, so that drawing more values from one does not affect the other.
     pub fn fork(&mut self) -> Self {
-        Self::new(self.draw())
+        Self::new(self.next_u64())
     }
 }
 
 #[test]
-fn a_seed_always_gives_the_same_draws() {
-    let mut random = Random::new(0);
-    assert_eq!(random.draw(), 0xe220_a839_7b1d_cdaf);
-    assert_eq!(random.bytes(3), [0xf4, 0x65, 0xb9]);
-    assert_eq!(random.between(1, 100), 80);
+fn sequence_is_stable_for_fixed_seed() {
+    let mut rng = SeededRng::new(0);
+    assert_eq!(rng.next_u64(), 0xe220_a839_7b1d_cdaf);
+    assert_eq!(rng.bytes(3), [0xf4, 0x65, 0xb9]);
+    assert_eq!(rng.between(1, 100), 80);
 }

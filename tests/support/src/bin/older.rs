@@ -1,5 +1,7 @@
-//! Runs a command as on an older system. `older kernel COMMAND…` refuses the system calls that came after Linux 4.18.
-//! `older emulator COMMAND…` refuses to make a process together with its pidfd.
+//! Runs a command under a seccomp filter that simulates an older system.
+//!
+//! - `older kernel COMMAND…` rejects the syscalls that were added after Linux 4.18.
+//! - `older emulator COMMAND…` rejects `clone` with `CLONE_PIDFD`.
 
 #[cfg(target_os = "linux")]
 use std::collections::BTreeMap;
@@ -13,44 +15,44 @@ use seccompiler::{
     apply_filter,
 };
 
-/// Numbers of the system calls that came after Linux 4.18, on every kind of machine that has agents.
+/// Numbers of the syscalls added after Linux 4.18. The range is valid on every architecture that the agent supports.
 #[cfg(target_os = "linux")]
-const LATER_CALLS: std::ops::Range<i64> = 335..600;
+const NEWER_SYSCALLS: std::ops::Range<i64> = 335..600;
 
 fn main() -> ExitCode {
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    let [system, program, arguments @ ..] = &words[..] else {
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let [mode, program, program_args @ ..] = &args[..] else {
         eprintln!("usage: older kernel|emulator COMMAND…");
         return ExitCode::from(2);
     };
-    if let Err(error) = become_older(system) {
+    if let Err(error) = install_seccomp_filter(mode) {
         eprintln!("older: {error}");
         return ExitCode::from(2);
     }
-    let error = Command::new(program).args(arguments).exec();
+    let error = Command::new(program).args(program_args).exec();
     eprintln!("older: {program}: {error}");
     ExitCode::from(127)
 }
 
-/// Restricts this process, and all that it starts, to the system calls of the older system.
+/// Restricts this process and its descendants to the syscalls of the simulated system.
 #[cfg(target_os = "linux")]
-fn become_older(system: &str) -> Result<(), Box<dyn Error>> {
-    let (refused, errno) = match system {
-        "kernel" => (LATER_CALLS.map(|call| (call, Vec::new())).collect(), libc::ENOSYS),
+fn install_seccomp_filter(mode: &str) -> Result<(), Box<dyn Error>> {
+    let (rules, errno) = match mode {
+        "kernel" => (NEWER_SYSCALLS.map(|syscall| (syscall, Vec::new())).collect(), libc::ENOSYS),
         "emulator" => {
             let flag = libc::CLONE_PIDFD as u64;
-            let asks = SeccompCondition::new(0, SeccompCmpArgLen::Dword, SeccompCmpOp::MaskedEq(flag), flag)?;
-            (BTreeMap::from([(libc::SYS_clone, vec![SeccompRule::new(vec![asks])?])]), libc::EINVAL)
+            let has_pidfd_flag = SeccompCondition::new(0, SeccompCmpArgLen::Dword, SeccompCmpOp::MaskedEq(flag), flag)?;
+            (BTreeMap::from([(libc::SYS_clone, vec![SeccompRule::new(vec![has_pidfd_flag])?])]), libc::EINVAL)
         }
-        _ => return Err(format!("there is no {system}").into()),
+        _ => return Err(format!("there is no {mode}").into()),
     };
-    let refuse = SeccompAction::Errno(errno.unsigned_abs());
-    let filter = SeccompFilter::new(refused, SeccompAction::Allow, refuse, std::env::consts::ARCH.try_into()?)?;
+    let deny_action = SeccompAction::Errno(errno.unsigned_abs());
+    let filter = SeccompFilter::new(rules, SeccompAction::Allow, deny_action, std::env::consts::ARCH.try_into()?)?;
     let program: BpfProgram = filter.try_into()?;
     Ok(apply_filter(&program)?)
 }
 
 #[cfg(not(target_os = "linux"))]
-fn become_older(_system: &str) -> Result<(), Box<dyn Error>> {
+fn install_seccomp_filter(_mode: &str) -> Result<(), Box<dyn Error>> {
     Err("this program needs Linux".into())
 }

@@ -1,10 +1,8 @@
-//! A wire that tests can disturb: copies bytes between this program's streams and an address or another program.
+//! A fault-injecting proxy between this process's stdio and a TCP address or a child process.
 //!
-//! ```text
-//! wire delay MS ADDRESS:PORT              delays each byte by MS milliseconds: for ssh's ProxyCommand
-//! wire damage FOLDER PROGRAM ARGUMENT…    flips a bit of what is sent to the program when FOLDER has a file `there`, and
-//!                                         of what comes back when it has a file `back`; removes that file
-//! ```
+//! - `wire delay MS ADDRESS:PORT` delays all data by `MS` milliseconds. Tests use it as an ssh `ProxyCommand`.
+//! - `wire damage DIR PROGRAM ARGUMENT…` corrupts data on demand. Creating the file `DIR/there` flips one bit of the
+//!   program's input, and creating `DIR/back` flips one bit of its output. The file is then removed.
 
 use std::env;
 use std::fs;
@@ -16,17 +14,19 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Most bytes read at once.
-const PIECE_BYTES: usize = 64 << 10;
-/// Most pieces under way.
-const MAX_PIECES: usize = 1 << 10;
+/// Maximum number of bytes per read.
+const CHUNK_BYTES: usize = 64 << 10;
+/// Maximum number of chunks that wait for their delay to expire.
+const MAX_QUEUED_CHUNKS: usize = 1 << 10;
 
 fn main() -> ExitCode {
-    let words: Vec<String> = env::args().skip(1).collect();
-    let words: Vec<&str> = words.iter().map(String::as_str).collect();
-    let result = match &words[..] {
-        ["delay", ms, address] => delay(ms.parse().unwrap_or_default(), address),
-        ["damage", folder, program, arguments @ ..] => damage(Path::new(folder), program, arguments),
+    let args: Vec<String> = env::args().skip(1).collect();
+    let args: Vec<&str> = args.iter().map(String::as_str).collect();
+    let result = match &args[..] {
+        ["delay", delay_ms, address] => proxy_with_delay(delay_ms.parse().unwrap_or_default(), address),
+        ["damage", trigger_dir, program, program_args @ ..] => {
+            proxy_with_corruption(Path::new(trigger_dir), program, program_args)
+        }
         _ => Err(io::Error::other("wire delay MS ADDRESS:PORT, or wire damage FOLDER PROGRAM ARGUMENT…")),
     };
     match result {
@@ -38,60 +38,67 @@ fn main() -> ExitCode {
     }
 }
 
-fn delay(ms: u64, address: &str) -> io::Result<()> {
-    let span = Duration::from_millis(ms);
-    let there = TcpStream::connect(address)?;
-    there.set_nodelay(true)?;
-    let back = there.try_clone()?;
+fn proxy_with_delay(delay_ms: u64, address: &str) -> io::Result<()> {
+    let delay = Duration::from_millis(delay_ms);
+    let socket_writer = TcpStream::connect(address)?;
+    socket_writer.set_nodelay(true)?;
+    let socket_reader = socket_writer.try_clone()?;
     thread::spawn(move || {
-        let _ = carry_late(io::stdin(), &there, span);
-        let _ = there.shutdown(Shutdown::Write);
+        let _ = copy_with_delay(io::stdin(), &socket_writer, delay);
+        let _ = socket_writer.shutdown(Shutdown::Write);
     });
-    carry_late(back, io::stdout().lock(), span)
+    copy_with_delay(socket_reader, io::stdout().lock(), delay)
 }
 
-/// Copies bytes, and writes each piece `span` after it was read.
-fn carry_late(mut from: impl Read + Send, mut to: impl Write, span: Duration) -> io::Result<()> {
-    let (sender, pieces) = mpsc::sync_channel::<(Instant, Vec<u8>)>(MAX_PIECES);
+/// Copies `reader` to `writer`, delaying each chunk by `delay`.
+fn copy_with_delay(mut reader: impl Read + Send, mut writer: impl Write, delay: Duration) -> io::Result<()> {
+    let (sender, chunks) = mpsc::sync_channel::<(Instant, Vec<u8>)>(MAX_QUEUED_CHUNKS);
     thread::scope(|scope| {
         scope.spawn(move || {
-            carry(&mut from, |piece| sender.send((Instant::now() + span, piece.to_vec())).map_err(io::Error::other))
+            for_each_chunk(&mut reader, |chunk| {
+                sender.send((Instant::now() + delay, chunk.to_vec())).map_err(io::Error::other)
+            })
         });
-        for (due, piece) in pieces {
-            thread::sleep(due.saturating_duration_since(Instant::now()));
-            to.write_all(&piece).and_then(|()| to.flush())?;
+        for (send_time, chunk) in chunks {
+            thread::sleep(send_time.saturating_duration_since(Instant::now()));
+            writer.write_all(&chunk).and_then(|()| writer.flush())?;
         }
         Ok(())
     })
 }
 
-fn damage(folder: &Path, program: &str, arguments: &[&str]) -> io::Result<()> {
-    let mut child = Command::new(program).args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-    let there = child.stdin.take();
-    let back = child.stdout.take();
-    let flag = folder.join("there");
-    thread::spawn(move || there.map(|there| carry_damaged(io::stdin().lock(), there, &flag)));
-    let carried = back.map_or(Ok(()), |back| carry_damaged(back, io::stdout().lock(), &folder.join("back")));
+fn proxy_with_corruption(trigger_dir: &Path, program: &str, program_args: &[&str]) -> io::Result<()> {
+    let mut child = Command::new(program).args(program_args).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+    let child_stdin = child.stdin.take();
+    let child_stdout = child.stdout.take();
+    let trigger_file = trigger_dir.join("there");
+    thread::spawn(move || {
+        child_stdin.map(|child_stdin| copy_with_corruption(io::stdin().lock(), child_stdin, &trigger_file))
+    });
+    let result = child_stdout.map_or(Ok(()), |child_stdout| {
+        copy_with_corruption(child_stdout, io::stdout().lock(), &trigger_dir.join("back"))
+    });
     child.wait()?;
-    carried
+    result
 }
 
-/// Copies bytes. When the file `flag` exists, removes it and flips a bit in the middle of the next piece.
-fn carry_damaged(mut from: impl Read, mut to: impl Write, flag: &Path) -> io::Result<()> {
-    carry(&mut from, |piece| {
-        if fs::remove_file(flag).is_ok() {
-            piece[piece.len() / 2] ^= 1;
+/// Copies `reader` to `writer`. Whenever `trigger_file` exists, removes it and flips a bit in the middle of the next
+/// chunk.
+fn copy_with_corruption(mut reader: impl Read, mut writer: impl Write, trigger_file: &Path) -> io::Result<()> {
+    for_each_chunk(&mut reader, |chunk| {
+        if fs::remove_file(trigger_file).is_ok() {
+            chunk[chunk.len() / 2] ^= 1;
         }
-        to.write_all(piece).and_then(|()| to.flush())
+        writer.write_all(chunk).and_then(|()| writer.flush())
     })
 }
 
-fn carry(from: &mut impl Read, mut take: impl FnMut(&mut [u8]) -> io::Result<()>) -> io::Result<()> {
-    let mut buffer = vec![0; PIECE_BYTES];
+fn for_each_chunk(reader: &mut impl Read, mut handle_chunk: impl FnMut(&mut [u8]) -> io::Result<()>) -> io::Result<()> {
+    let mut buffer = vec![0; CHUNK_BYTES];
     loop {
-        match from.read(&mut buffer)? {
+        match reader.read(&mut buffer)? {
             0 => return Ok(()),
-            length => take(&mut buffer[..length])?,
+            length => handle_chunk(&mut buffer[..length])?,
         }
     }
 }

@@ -1,115 +1,129 @@
-//! The two batches that rows are played with. One is a map of commands: each notes on its host that it has begun, and then
-//! waits for a file there. The other is the picture of [`crate::scene`] with tiles that wait for the same file.
+//! The two workloads that fault cases run.
+//!
+//! The command workload is a `titan map` whose tasks record their start on the host, then block until the test creates
+//! a gate file. The kernel workload renders the reference image, and its tiles block on the same file.
 
-use super::Row;
-use crate::scene::{Scene, picture};
+use super::FaultCase;
+use crate::test_cluster::{TestCluster, reference_image};
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The folder on hosts in which commands note that they have begun.
-pub const NOTES: &str = "/run/matrix";
-/// Number of tasks of the map.
-pub const COMMANDS: usize = 16;
-/// Number of a batch's first tasks, which are not blocked.
-pub(super) const FREE: u64 = 4;
+/// Directory on each host for the gate files and for the marker files in which command tasks record their start.
+pub const MARKER_DIR: &str = "/run/matrix";
+/// Number of tasks in the command workload.
+pub const COMMAND_TASK_COUNT: usize = 16;
+/// Number of tasks at the start of a batch that do not wait for the gate file.
+pub(super) const UNBLOCKED_TASK_COUNT: u64 = 4;
 
-/// Kind of a batch's tasks.
+/// The type of tasks in a test batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
-    /// Commands, which may not run twice.
+pub enum TestWorkload {
+    /// Shell commands, which must not run twice concurrently.
     Command,
-    /// Tiles of a picture, which may run twice.
+    /// Image tiles, which are safe to run twice.
     Kernel,
 }
 
-/// A batch that can be started.
-pub struct Batch {
-    /// Kind of its tasks.
-    pub kind: Kind,
-    /// Arguments for titan.
-    pub words: Vec<OsString>,
-    /// Path where titan puts the results.
-    pub out: PathBuf,
-    /// Expected results, by name.
-    pub whole: BTreeMap<String, Vec<u8>>,
+/// The arguments and expected results of a batch that is ready to start.
+pub struct TestBatch {
+    /// The type of the batch's tasks.
+    pub workload: TestWorkload,
+    /// The titan arguments that start the batch.
+    pub args: Vec<OsString>,
+    /// The path to which titan writes the results.
+    pub results_path: PathBuf,
+    /// The expected results, in the format of [`TestWorkload::read_results`].
+    pub expected_results: BTreeMap<String, Vec<u8>>,
 }
 
-impl Batch {
-    pub(super) fn on(scene: &Scene, row: &Row, kind: Kind) -> Self {
-        let cluster = row.pace.set((row.cluster)(scene, &format!("block:{FREE}..:{NOTES}/go")));
-        let cluster = scene.write_cluster(&cluster);
-        let out = scene.work_file("out");
-        let words = kind.words(scene, row, &cluster, &out);
-        Self { kind, words, out, whole: kind.make_results(row, scene) }
+impl TestBatch {
+    pub(super) fn new(cluster: &TestCluster, case: &FaultCase, workload: TestWorkload) -> Self {
+        let faults = format!("block:{UNBLOCKED_TASK_COUNT}..:{MARKER_DIR}/go");
+        let cluster_file = case.timeouts.apply((case.create_cluster_file)(cluster, &faults));
+        let cluster_path = cluster.write_cluster_file(&cluster_file);
+        let results_path = cluster.unique_work_path("out");
+        let args = workload.titan_args(cluster, case, &cluster_path, &results_path);
+        Self { workload, args, results_path, expected_results: workload.compute_expected_results(case, cluster) }
     }
 }
 
-impl Kind {
-    /// Number of tasks in the batch.
-    pub fn tasks(self) -> usize {
+impl TestWorkload {
+    /// Returns the number of tasks in the batch.
+    pub fn task_count(self) -> usize {
         match self {
-            Self::Command => COMMANDS,
-            Self::Kernel => picture::TILES,
+            Self::Command => COMMAND_TASK_COUNT,
+            Self::Kernel => reference_image::TILE_COUNT,
         }
     }
 
-    /// Arguments that start the batch on the hosts of a cluster file, with its results in `out`.
-    pub(super) fn words(self, scene: &Scene, row: &Row, cluster: &Path, out: &Path) -> Vec<OsString> {
-        let mut words: Vec<OsString> = Vec::new();
+    /// Returns the titan arguments that run this workload with the given cluster file.
+    pub(super) fn titan_args(
+        self,
+        cluster: &TestCluster,
+        case: &FaultCase,
+        cluster_path: &Path,
+        results_path: &Path,
+    ) -> Vec<OsString> {
+        let mut args: Vec<OsString> = Vec::new();
         match self {
             Self::Command => {
-                words.extend(["map", "--no-stage-check", "--results"].map(Into::into));
-                words.push(out.into());
+                args.extend(["map", "--no-stage-check", "--results"].map(Into::into));
+                args.push(results_path.into());
             }
             Self::Kernel => {
-                words.extend(picture::ARGUMENTS.map(Into::into));
-                words.extend(["-o".into(), out.into()]);
+                args.extend(reference_image::RENDER_ARGS.map(Into::into));
+                args.extend(["-o".into(), results_path.into()]);
             }
         }
-        words.extend(["--cluster".into(), cluster.into()]);
-        words.extend(row.options.iter().map(Into::into));
+        args.extend(["--cluster".into(), cluster_path.into()]);
+        args.extend(case.extra_args.iter().map(Into::into));
         if self == Self::Command {
-            let waits = format!("test {{}} -le {FREE} || until test -e {NOTES}/go; do sleep 0.1; done");
-            let script = format!("{}; echo $$ >> {NOTES}/{{}}; {waits}; {}; {}", row.begins, row.ends, row.script);
-            words.extend(["-s".into(), script.into(), "-a".into(), write_numbers(scene).into()]);
+            let wait_for_gate =
+                format!("test {{}} -le {UNBLOCKED_TASK_COUNT} || until test -e {MARKER_DIR}/go; do sleep 0.1; done");
+            let script = format!(
+                "{}; echo $$ >> {MARKER_DIR}/{{}}; {wait_for_gate}; {}; {}",
+                case.task_prologue, case.after_unblock_script, case.task_script
+            );
+            args.extend(["-s".into(), script.into(), "-a".into(), write_values_file(cluster).into()]);
         }
-        words
+        args
     }
 
-    /// Reads the results of the batch in `out`, by name.
-    pub fn read_results(self, out: &Path) -> BTreeMap<String, Vec<u8>> {
+    /// Reads the results of a batch, keyed by name.
+    pub fn read_results(self, results_path: &Path) -> BTreeMap<String, Vec<u8>> {
         match self {
-            Self::Command => read_streams(out),
-            Self::Kernel => fs::read(out).into_iter().map(|bytes| ("picture".to_owned(), bytes)).collect(),
+            Self::Command => read_streams(results_path),
+            Self::Kernel => fs::read(results_path).into_iter().map(|bytes| ("picture".to_owned(), bytes)).collect(),
         }
     }
 
-    /// Makes the expected results, on the laptop alone and without a fault.
-    pub(super) fn make_results(self, row: &Row, scene: &Scene) -> BTreeMap<String, Vec<u8>> {
+    /// Computes the expected results by running the workload locally, without faults.
+    pub(super) fn compute_expected_results(self, case: &FaultCase, cluster: &TestCluster) -> BTreeMap<String, Vec<u8>> {
         if self == Self::Kernel {
-            return BTreeMap::from([("picture".to_owned(), picture::local().to_vec())]);
+            return BTreeMap::from([("picture".to_owned(), reference_image::expected_png().to_vec())]);
         }
-        let out = scene.rig.laptop().work_dir().join("whole");
-        let mut titan = scene.titan(["map", "--local=1", "--no-output", "--results"]);
-        titan.arg(&out).args(["-s", row.script, "-a"]).arg(write_numbers(scene));
-        let output = titan.output().expect("titan can be started");
-        assert!(output.status.success(), "the reference run has failed: {output:?}");
-        read_streams(&out)
+        let results_path = cluster.testbed.client().work_dir().join("whole");
+        let mut command = cluster.titan_command(["map", "--local=1", "--no-output", "--results"]);
+        command.arg(&results_path).args(["-s", case.task_script, "-a"]).arg(write_values_file(cluster));
+        let output = command.output().expect("failed to run titan");
+        assert!(output.status.success(), "the reference run failed: {output:?}");
+        read_streams(&results_path)
     }
 }
 
-/// Writes the commands' values to a file. They can't be arguments, because further options follow.
-fn write_numbers(scene: &Scene) -> PathBuf {
-    let numbers: String = (1..=COMMANDS).map(|number| format!("{number}\n")).collect();
-    scene.write("numbers", &numbers)
+/// Writes the map's input values to a file. They cannot be passed as arguments, because more options are appended
+/// later.
+fn write_values_file(cluster: &TestCluster) -> PathBuf {
+    let values: String = (1..=COMMAND_TASK_COUNT).map(|number| format!("{number}\n")).collect();
+    cluster.write("numbers", &values)
 }
 
-/// Reads what each task has printed, by name: `5/stdout`, `5/stderr`.
-fn read_streams(results: &Path) -> BTreeMap<String, Vec<u8>> {
+/// Reads the output of each task, keyed by names such as `5/stdout` and `5/stderr`.
+fn read_streams(results_dir: &Path) -> BTreeMap<String, Vec<u8>> {
     let mut streams = BTreeMap::new();
-    for entry in fs::read_dir(results).into_iter().flatten().flatten() {
+    for entry in fs::read_dir(results_dir).into_iter().flatten().flatten() {
         for stream in ["stdout", "stderr"] {
             if let Ok(bytes) = fs::read(entry.path().join(stream)) {
                 streams.insert(format!("{}/{stream}", entry.file_name().to_string_lossy()), bytes);

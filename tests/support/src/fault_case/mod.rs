@@ -1,158 +1,173 @@
-//! The fault matrix: one thing goes wrong while a batch over real sshd is in the middle of its tasks, and titan's promises must
-//! hold.
+//! The harness for the fault matrix. Each test injects one fault into a batch that is running over real SSH, then
+//! checks titan's guarantees.
 //!
-//! A [`Row`] says what goes wrong and how titan recovers. All rows assert the same: when the fault happened, some tasks were
-//! COMPLETED and others RUNNING; the running ones went on, or were tried again; the results are byte for byte those of a run
-//! without faults; the exit code is right; nothing is left anywhere. Each row prints what it has seen, with the time that recovery
-//! took.
+//! A [`FaultCase`] describes the fault and the expected recovery. Every case prints its recovery time and asserts that:
 //!
-//! # Layout
-//! - this file: rows, and the macro that makes tests of them.
-//! - [`batch`]: the two batches that they are played with.
-//! - [`stage`]: one row while it is played. `proof`: what is asserted of it.
-//! - [`version`]: a titan of another version.
+//! - some tasks were COMPLETED and others RUNNING when the fault was injected;
+//! - the running tasks continued or were retried, as the case expects;
+//! - the results are identical to those of a fault-free run;
+//! - the exit code is correct, and no processes or files are left behind.
+//!
+//! [`batch`] defines the workloads, [`fault_run`] drives a case, and `assertions` contains the final checks.
+//! [`version`] simulates a different titan version.
 
+mod assertions;
 pub mod batch;
-mod proof;
-pub mod stage;
+pub mod fault_run;
 pub mod version;
 
-use crate::budget::Permit;
-use crate::scene::{ClusterText, Scene};
-use crate::testbed::{self, Rig};
-pub use batch::Kind;
-pub use stage::Stage;
+use crate::budget::BudgetPermit;
+use crate::test_cluster::{ClusterFileBuilder, TestCluster};
+use crate::testbed::{self, Testbed};
+pub use batch::TestWorkload;
+pub use fault_run::FaultRun;
 
-/// Declares the tests of rows. `row: commands, kernels;` makes the tests `row::commands` and `row::kernels` of the function `row`.
+/// Declares a test for each combination of fault case and workload.
+///
+/// `my_case: commands, kernels;` generates the tests `my_case::commands` and `my_case::kernels`, which run the
+/// [`FaultCase`] returned by the function `my_case`.
 #[macro_export]
 macro_rules! matrix_tests {
-    (@kind commands) => { $crate::fault_case::Kind::Command };
-    (@kind kernels) => { $crate::fault_case::Kind::Kernel };
-    ($($row:ident: $($kind:ident),+;)+) => {$(
-        mod $row {$(
+    (@kind commands) => { $crate::fault_case::TestWorkload::Command };
+    (@kind kernels) => { $crate::fault_case::TestWorkload::Kernel };
+    ($($case:ident: $($kind:ident),+;)+) => {$(
+        mod $case {$(
             #[test]
             fn $kind() {
-                super::$row().run($crate::matrix_tests!(@kind $kind));
+                super::$case().run($crate::matrix_tests!(@kind $kind));
             }
         )+}
     )+};
 }
 
-/// One fault, and the recovery that is expected.
+/// A fault to inject into a running batch, and the expected recovery.
 #[derive(Clone, Copy)]
-pub struct Row {
-    /// Makes the hosts.
-    pub rig: fn() -> Rig,
-    /// Makes the cluster file. The second argument names the faults of the agents.
-    pub cluster: fn(&Scene, &str) -> ClusterText,
-    /// Timeouts for silent hosts.
-    pub pace: Pace,
-    /// Further options of the batch.
-    pub options: &'static [&'static str],
-    /// Shell code that each command runs first.
-    pub begins: &'static str,
-    /// Shell code that each command runs when it may end, before `script`.
-    pub ends: &'static str,
-    /// Shell code whose output is the command's result.
-    pub script: &'static str,
-    /// True if no other heavy test may run at the same time.
+pub struct FaultCase {
+    /// Creates the testbed.
+    pub create_testbed: fn() -> Testbed,
+    /// Creates the cluster file. The second argument is the list of faults to inject into the agents.
+    pub create_cluster_file: fn(&TestCluster, &str) -> ClusterFileBuilder,
+    /// The timeouts that apply to unresponsive hosts.
+    pub timeouts: TimeoutProfile,
+    /// Additional titan arguments for the batch.
+    pub extra_args: &'static [&'static str],
+    /// Shell script that each command task runs first.
+    pub task_prologue: &'static str,
+    /// Shell script that each command task runs after it is unblocked and before `task_script`.
+    pub after_unblock_script: &'static str,
+    /// Shell script whose output is the result of a command task.
+    pub task_script: &'static str,
+    /// Whether the test must not run concurrently with other heavy tests.
     pub is_exclusive: bool,
-    /// Hosts that are in the middle of tasks when the fault happens.
-    pub struck: &'static [&'static str],
-    /// Causes the fault, and ends it if it is to end.
-    pub strike: fn(&mut Stage),
-    /// Expected fate of the tasks that ran on the struck hosts.
-    pub recovery: Recovery,
-    /// Cleans up after the fault, when the batch has ended.
-    pub mend: fn(&Stage),
+    /// The hosts that must be running tasks when the fault is injected.
+    pub affected_hosts: &'static [&'static str],
+    /// Injects the fault, and reverts it if it is temporary.
+    pub inject_fault: fn(&mut FaultRun),
+    /// What should happen to the tasks that were running on the affected hosts.
+    pub recovery: ExpectedRecovery,
+    /// Cleans up after the fault, once the batch has finished.
+    pub cleanup: fn(&FaultRun),
 }
 
-/// Expected fate of tasks that run when the fault happens.
+/// What should happen to the tasks that are running when the fault is injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Recovery {
-    /// The tasks go on as the same attempts, in the same processes.
-    GoesOn,
-    /// The tasks are tried again.
+pub enum ExpectedRecovery {
+    /// The tasks continue as the same attempts, in the same processes.
+    SameAttempt,
+    /// The tasks are retried.
     NewAttempt,
 }
 
-/// Timeouts for silent hosts.
+/// The timeouts that apply to unresponsive hosts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Pace {
+pub enum TimeoutProfile {
     /// No timeout expires during the test.
-    Steady,
-    /// A silent host is soon UNHEALTHY. Its lease does not expire.
-    Watchful,
-    /// A silent host is soon UNHEALTHY, and its lease is short.
-    Hasty,
+    Long,
+    /// An unresponsive host quickly becomes UNHEALTHY, but its lease does not expire.
+    ShortHealthTimeout,
+    /// An unresponsive host quickly becomes UNHEALTHY, and its lease expires soon after.
+    ShortLease,
 }
 
-impl Row {
-    /// A row with the usual values: a fault in the middle of a batch of either kind on two hosts. It strikes beta, whose tasks go
-    /// on.
-    pub const fn new(strike: fn(&mut Stage)) -> Self {
+impl FaultCase {
+    /// Creates a case with the defaults: the batch runs on two hosts, the fault affects beta, and beta's tasks are
+    /// expected to continue.
+    pub const fn new(inject_fault: fn(&mut FaultRun)) -> Self {
         Self {
-            rig: two_hosts,
-            cluster: by_ssh,
-            pace: Pace::Steady,
-            options: &[],
-            begins: ":",
-            ends: ":",
-            script: "seq {} 500; echo {} >&2",
+            create_testbed: two_hosts,
+            create_cluster_file: ssh_cluster_file,
+            timeouts: TimeoutProfile::Long,
+            extra_args: &[],
+            task_prologue: ":",
+            after_unblock_script: ":",
+            task_script: "seq {} 500; echo {} >&2",
             is_exclusive: false,
-            struck: &["beta"],
-            strike,
-            recovery: Recovery::GoesOn,
-            mend: |_| {},
+            affected_hosts: &["beta"],
+            inject_fault,
+            recovery: ExpectedRecovery::SameAttempt,
+            cleanup: |_| {},
         }
     }
 
-    /// A row in which beta becomes UNHEALTHY, and its commands continue.
-    pub const fn with_silent_host(strike: fn(&mut Stage)) -> Self {
-        Self { pace: Pace::Watchful, ..Self::new(strike) }
+    /// Creates a case in which beta becomes UNHEALTHY but its commands continue.
+    pub const fn with_unresponsive_host(inject_fault: fn(&mut FaultRun)) -> Self {
+        Self { timeouts: TimeoutProfile::ShortHealthTimeout, ..Self::new(inject_fault) }
     }
 
-    /// A row in which beta becomes UNHEALTHY, and alpha reruns its tiles. `strike` must leave beta reachable.
-    pub const fn with_rerun_tiles(strike: fn(&mut Stage)) -> Self {
-        Self { recovery: Recovery::NewAttempt, cluster: with_last_tile_blocked, ..Self::with_silent_host(strike) }
+    /// Creates a case in which beta becomes UNHEALTHY and alpha reruns beta's tiles. `inject_fault` must leave beta
+    /// reachable.
+    pub const fn with_rerun_tiles(inject_fault: fn(&mut FaultRun)) -> Self {
+        Self {
+            recovery: ExpectedRecovery::NewAttempt,
+            create_cluster_file: cluster_file_with_last_tile_blocked,
+            ..Self::with_unresponsive_host(inject_fault)
+        }
     }
 
-    /// Runs the row with one kind of batch.
-    pub fn run(&self, kind: Kind) {
-        if testbed::skipped() {
+    /// Runs the case with the given workload.
+    pub fn run(&self, workload: TestWorkload) {
+        if testbed::should_skip() {
             return;
         }
-        let _permit = self.is_exclusive.then(Permit::exclusive);
-        let mut stage = Stage::set(self, kind);
-        stage.wait_until_midway();
-        (self.strike)(&mut stage);
-        stage.restart_clock_once();
-        stage.wait_for_recovery();
-        println!("recovered after {:.1} s", stage.prove().as_secs_f64());
+        let _permit = self.is_exclusive.then(BudgetPermit::acquire_exclusive);
+        let mut run = FaultRun::start(self, workload);
+        run.wait_until_midway();
+        (self.inject_fault)(&mut run);
+        run.restart_recovery_timer_once();
+        run.wait_for_recovery();
+        println!("recovered after {:.1} s", run.finish_and_verify().as_secs_f64());
     }
 }
 
-impl Pace {
-    fn set(self, cluster: ClusterText) -> ClusterText {
-        let cluster = cluster.scheduler("speculate = 'off'");
+impl TimeoutProfile {
+    fn apply(self, cluster_file: ClusterFileBuilder) -> ClusterFileBuilder {
+        let cluster_file = cluster_file.scheduler_setting("speculate = 'off'");
         match self {
-            Self::Steady => cluster.scheduler("tick = '100ms'\nheartbeat = '300ms'\nunhealthy_after = '5m'"),
-            Self::Watchful => cluster.short_health_timeout(),
-            Self::Hasty => cluster.short_lease(),
+            Self::Long => cluster_file.scheduler_setting("tick = '100ms'\nheartbeat = '300ms'\nunhealthy_after = '5m'"),
+            Self::ShortHealthTimeout => cluster_file.short_health_timeout(),
+            Self::ShortLease => cluster_file.short_lease(),
         }
     }
 }
 
-fn two_hosts() -> Rig {
-    Rig::new(2)
+fn two_hosts() -> Testbed {
+    Testbed::new(2)
 }
 
-/// A cluster file with all hosts of the scene, by ssh.
-pub fn by_ssh(scene: &Scene, faults: &str) -> ClusterText {
-    scene.rig.hosts().iter().fold(ClusterText::new(), |cluster, host| cluster.host(host.name(), faults))
+/// Returns a cluster file that lists all of the testbed's hosts as SSH hosts.
+pub fn ssh_cluster_file(cluster: &TestCluster, faults: &str) -> ClusterFileBuilder {
+    cluster
+        .testbed
+        .hosts()
+        .iter()
+        .fold(ClusterFileBuilder::new(), |cluster_file, host| cluster_file.host(host.name(), faults))
 }
 
-/// Blocks the last tile until [`Stage::open_gate`], so that one host cannot finish the batch before the other is back.
-fn with_last_tile_blocked(scene: &Scene, faults: &str) -> ClusterText {
-    by_ssh(scene, &format!("{faults},block:{}:{}/end", Kind::Kernel.tasks() - 1, batch::NOTES))
+/// Blocks the last tile until [`FaultRun::unblock_tasks`] is called, so that one host cannot finish the batch before
+/// the other has recovered.
+fn cluster_file_with_last_tile_blocked(cluster: &TestCluster, faults: &str) -> ClusterFileBuilder {
+    ssh_cluster_file(
+        cluster,
+        &format!("{faults},block:{}:{}/end", TestWorkload::Kernel.task_count() - 1, batch::MARKER_DIR),
+    )
 }

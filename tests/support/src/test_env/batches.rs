@@ -1,5 +1,5 @@
-//! Helpers for tests of batches that are killed, interrupted and resumed: titan in a line of sh, tasks that wait for a file, and the
-//! state of a batch.
+//! Helpers for tests that kill, interrupt and resume batches: spawning titan from a shell script, blocking tasks, and
+//! querying batch state.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,70 +9,73 @@ use std::process::Command;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use super::{Desk, Running};
+use super::{TestEnv, TestProcess};
 
-/// A command for a line of sh that begins with `$titan`. titan takes the shell's place, so that signals reach it.
-pub fn line(desk: &Desk, line: &str) -> Command {
-    desk.line(&format!("exec {line}"))
+/// Returns a command for a shell script that starts with `$titan`. The shell execs titan, so signals reach titan
+/// directly.
+pub fn exec_command(env: &TestEnv, script: &str) -> Command {
+    env.sh_command(&format!("exec {script}"))
 }
 
-/// Starts titan, and appends its stdout to a file of the desk.
-pub fn start(desk: &Desk, text: &str) -> Running {
-    let out = fs::File::options().append(true).create(true).open(desk.path("stdout")).unwrap();
-    Running::start_with_stdout(&mut line(desk, text), out)
+/// Spawns an [`exec_command`] that appends its stdout to the file `stdout` in the working directory.
+pub fn spawn_titan(env: &TestEnv, script: &str) -> TestProcess {
+    let stdout_file = fs::File::options().append(true).create(true).open(env.path("stdout")).unwrap();
+    TestProcess::spawn_with_stdout(&mut exec_command(env, script), stdout_file)
 }
 
-/// Text that all titans started by [`start`] have written to stdout.
-pub fn stdout(desk: &Desk) -> String {
-    fs::read_to_string(desk.path("stdout")).unwrap_or_default()
+/// Returns the combined stdout of all processes started by [`spawn_titan`].
+pub fn read_stdout(env: &TestEnv) -> String {
+    fs::read_to_string(env.path("stdout")).unwrap_or_default()
 }
 
-/// The newest batch's directory.
-pub fn newest(desk: &Desk) -> PathBuf {
-    let entries = fs::read_dir(desk.batches()).unwrap().map(|entry| entry.unwrap().path());
-    let batches = entries.filter(|path| path.join("specification").exists());
-    batches.max_by_key(|path| fs::metadata(path.join("specification")).unwrap().modified().unwrap()).unwrap()
+/// Returns the directory of the most recent batch.
+pub fn latest_batch_dir(env: &TestEnv) -> PathBuf {
+    let entries = fs::read_dir(env.batches_dir()).unwrap().map(|entry| entry.unwrap().path());
+    let batch_dirs = entries.filter(|path| path.join("specification").exists());
+    batch_dirs.max_by_key(|path| fs::metadata(path.join("specification")).unwrap().modified().unwrap()).unwrap()
 }
 
-/// The newest batch's id.
-pub fn id(desk: &Desk) -> String {
-    newest(desk).file_name().unwrap().to_str().unwrap().to_owned()
+/// Returns the ID of the most recent batch.
+pub fn latest_batch_id(env: &TestEnv) -> String {
+    latest_batch_dir(env).file_name().unwrap().to_str().unwrap().to_owned()
 }
 
-/// State of each task, by the task's label.
-pub fn states(desk: &Desk) -> BTreeMap<String, String> {
-    let rows = desk.sh(&format!("$titan export --json {}", id(desk))).expect(0).json();
-    let text = |row: &Value, key: &str| row[key].as_str().unwrap().to_owned();
-    rows.iter().map(|row| (text(row, "label"), text(row, "state"))).collect()
+/// Returns the state of each task in the most recent batch, keyed by task label.
+pub fn task_states(env: &TestEnv) -> BTreeMap<String, String> {
+    let rows = env.run_sh(&format!("$titan export --json {}", latest_batch_id(env))).assert_exit_code(0).json_lines();
+    let string_field = |row: &Value, key: &str| row[key].as_str().unwrap().to_owned();
+    rows.iter().map(|row| (string_field(row, "label"), string_field(row, "state"))).collect()
 }
 
-/// Number of tasks in that state.
-pub fn count(desk: &Desk, state: &str) -> usize {
-    states(desk).values().filter(|known| *known == state).count()
+/// Returns the number of tasks in the most recent batch that are in `state`.
+pub fn count_tasks_in_state(env: &TestEnv, state: &str) -> usize {
+    task_states(env).values().filter(|task_state| *task_state == state).count()
 }
 
-/// Number of times that each task has begun, by the tasks' own notes.
-pub fn begun(desk: &Desk) -> BTreeMap<String, usize> {
-    let mut begun = BTreeMap::new();
-    for name in fs::read_to_string(desk.path("begun")).unwrap_or_default().lines() {
-        *begun.entry(name.to_owned()).or_default() += 1;
+/// Returns how many times each task has started. Tasks record a start by appending their value to the file `begun`.
+pub fn task_start_counts(env: &TestEnv) -> BTreeMap<String, usize> {
+    let mut counts = BTreeMap::new();
+    for value in fs::read_to_string(env.path("begun")).unwrap_or_default().lines() {
+        *counts.entry(value.to_owned()).or_default() += 1;
     }
-    begun
+    counts
 }
 
-/// A line of sh for a map whose tasks may run twice. Each task notes that it begins, and waits for the file `go` before it ends; tasks 1
-/// to `free` don't wait.
-pub fn waiting(desk: &Desk, options: &str, free: u32, values: &str) -> String {
-    let folder = desk.path("").display().to_string();
+/// Returns a shell script that runs a `titan map` whose tasks are safe to run twice.
+///
+/// Each task records its start for [`task_start_counts`], then blocks until the file `go` exists. Tasks with values up
+/// to `unblocked_count` do not block.
+pub fn blocking_map_script(env: &TestEnv, options: &str, unblocked_count: u32, values: &str) -> String {
+    let work_dir = env.path("").display().to_string();
     let script = format!(
-        "echo {{}} >> {folder}/begun; test {{}} -le {free} || while ! test -e {folder}/go; do sleep 0.02; done; \
+        "echo {{}} >> {work_dir}/begun; test {{}} -le {unblocked_count} || while ! test -e {work_dir}/go; do sleep 0.02; done; \
          echo out {{}}; echo {{}} > {{}}.txt"
     );
     format!("$titan map -j2 {options} -o '{{}}.txt' -s '{script}' {values}")
 }
 
-/// Kills titan with SIGKILL.
-pub fn kill(mut running: Running) {
-    running.signal(Signal::KILL);
-    assert_eq!(running.wait().code, 137);
+/// Kills titan with SIGKILL and waits for it to exit.
+pub fn kill_titan(mut process: TestProcess) {
+    process.send_signal(Signal::KILL);
+    assert_eq!(process.wait().exit_code, 137);
 }

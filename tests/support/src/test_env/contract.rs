@@ -1,204 +1,227 @@
-//! Checks titan's JSON against its contract: reads `docs/reference/json.md`, and compares objects with what it says.
+//! Validates titan's JSON output against the schema documented in `docs/reference/json.md`.
 //!
-//! Each heading `### name` begins an object; each row `| key | type | description |` of the table below it is
-//! one of its keys. A type is `string`, `integer`, `number`, `boolean`, `null`, `object NAME`, `list of TYPE`,
-//! `map of TYPE`, `"A" "B"` (one of these texts), or several with `or` between. `TYPE?` means `TYPE or null`.
+//! In that document, each `### name` heading defines an object, and each `| key | type | description |` row below it
+//! defines one key. A type is `string`, `integer`, `number`, `boolean`, `null`, `object NAME`, `list of TYPE`,
+//! `map of TYPE`, `"A" "B"` (one of these strings), or several types joined by `or`. `TYPE?` means `TYPE or null`.
 //!
-//! Every key is required, unless its description starts with "only if `KEY`:". An object that no other object
-//! contains is top-level: it also has `titan`, and a `type` that is the last segment of its name. Each key under
-//! `## Legacy keys` must accompany its current key and match it.
+//! Every key is required unless its description starts with "only if `KEY`:". An object that is not nested in any other
+//! object is top-level. It implicitly has the keys `titan` and `type`, where `type` is the last segment of the object's
+//! name. Each key under `## Legacy keys` must appear together with its replacement and have the corresponding value.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use serde_json::{Map, Value};
 
-/// All objects that the document describes.
+/// The schemas of all documented JSON objects.
 #[derive(Debug)]
-pub struct Contract {
-    objects: BTreeMap<String, Vec<Key>>,
-    legacy: Vec<LegacyKey>,
+pub struct JsonContract {
+    objects: BTreeMap<String, Vec<KeySpec>>,
+    legacy_keys: Vec<LegacyKey>,
 }
 
-/// A key of an object.
+/// The documented name and type of one key.
 #[derive(Debug)]
-struct Key {
+struct KeySpec {
     name: String,
-    kind: String,
-    /// Name of a boolean key: this key is there if and only if that one is true.
-    only_when: Option<String>,
+    value_type: String,
+    /// If set, this key must be present exactly when the boolean key with this name is `true`.
+    condition_key: Option<String>,
 }
 
-/// An old name that is emitted together with the current one.
+/// A deprecated key that titan emits alongside its replacement.
 #[derive(Debug)]
 struct LegacyKey {
     object: String,
     name: String,
-    current: String,
-    /// Legacy values that differ, by current value.
-    values: BTreeMap<String, Value>,
+    current_name: String,
+    /// Maps a value of the current key to the value of the legacy key, where the two differ.
+    value_map: BTreeMap<String, Value>,
 }
 
 impl LegacyKey {
-    fn problem(&self, object: &Map<String, Value>, at: &str) -> Option<String> {
-        let renamed = |value: &Value| self.values.get(value.as_str()?);
-        let expected = object.get(&self.current).map(|value| renamed(value).unwrap_or(value));
-        let found = object.get(&self.name);
-        (found != expected).then(|| format!("{at}.{}: expected {expected:?}, found {found:?}", self.name))
+    fn validate(&self, object: &Map<String, Value>, location: &str) -> Option<String> {
+        let legacy_value = |value: &Value| self.value_map.get(value.as_str()?);
+        let expected = object.get(&self.current_name).map(|value| legacy_value(value).unwrap_or(value));
+        let actual = object.get(&self.name);
+        (actual != expected).then(|| format!("{location}.{}: expected {expected:?}, found {actual:?}", self.name))
     }
 }
 
-impl Contract {
-    /// Reads the document.
-    pub fn read() -> Self {
+impl JsonContract {
+    /// Reads and parses `docs/reference/json.md`.
+    pub fn load() -> Self {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/json.md");
         let text = std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
         Self::parse(&text)
     }
 
     fn parse(text: &str) -> Self {
-        let mut objects = BTreeMap::<String, Vec<Key>>::new();
-        let mut legacy = Vec::new();
+        let mut objects = BTreeMap::<String, Vec<KeySpec>>::new();
+        let mut legacy_keys = Vec::new();
         let mut heading = "";
         for line in text.lines() {
             if line.starts_with('#') {
                 heading = line.trim();
-            } else if let Some(cells) = cells(line) {
+            } else if let Some(cells) = parse_table_row(line) {
                 if let Some(name) = heading.strip_prefix("### ") {
-                    objects.entry(plain(name)).or_default().push(key(&cells));
+                    objects.entry(strip_backticks(name)).or_default().push(parse_key(&cells));
                 } else if heading == "## Legacy keys" {
-                    legacy.push(legacy_key(&cells));
+                    legacy_keys.push(parse_legacy_key(&cells));
                 }
             }
         }
         assert!(!objects.is_empty(), "the document describes no object");
-        let kinds = objects.values().flatten().flat_map(|key| key.kind.split(" or "));
-        let nested: Vec<String> = kinds.filter_map(|kind| Some(kind.split_once("object ")?.1.to_owned())).collect();
-        for (name, keys) in objects.iter_mut().filter(|(name, _)| !nested.contains(name)) {
-            let required = |name: &str, kind: &str| Key { name: name.into(), kind: kind.into(), only_when: None };
-            let kind = name.rsplit('.').next().unwrap_or(name);
-            keys.extend([required("titan", "integer"), required("type", &format!("\"{kind}\""))]);
+        let value_types = objects.values().flatten().flat_map(|key| key.value_type.split(" or "));
+        let nested_objects: Vec<String> =
+            value_types.filter_map(|value_type| Some(value_type.split_once("object ")?.1.to_owned())).collect();
+        for (name, keys) in objects.iter_mut().filter(|(name, _)| !nested_objects.contains(name)) {
+            let required_key = |name: &str, value_type: &str| KeySpec {
+                name: name.into(),
+                value_type: value_type.into(),
+                condition_key: None,
+            };
+            let type_tag = name.rsplit('.').next().unwrap_or(name);
+            keys.extend([required_key("titan", "integer"), required_key("type", &format!("\"{type_tag}\""))]);
         }
-        for LegacyKey { object, name, current, .. } in &legacy {
-            let is_described = objects.get(object).is_some_and(|keys| keys.iter().any(|key| key.name == *current));
-            assert!(is_described, "legacy key '{name}': the document has no {object}.{current}");
+        for LegacyKey { object, name, current_name, .. } in &legacy_keys {
+            let is_documented =
+                objects.get(object).is_some_and(|keys| keys.iter().any(|key| key.name == *current_name));
+            assert!(is_documented, "legacy key '{name}': the document has no {object}.{current_name}");
         }
-        Self { objects, legacy }
+        Self { objects, legacy_keys }
     }
 
-    /// Names of all objects that the document describes.
-    pub fn names(&self) -> impl Iterator<Item = &str> {
+    /// Returns the names of all documented objects.
+    pub fn object_names(&self) -> impl Iterator<Item = &str> {
         self.objects.keys().map(String::as_str)
     }
 
-    /// Compares an object from a line of titan's output with the description that its `type` names.
+    /// Asserts that a top-level object matches the schema selected by its `type` key.
     #[track_caller]
-    pub fn check(&self, value: &Value) {
-        let kind = value["type"].as_str().unwrap_or_else(|| panic!("an object without type: {value}"));
-        assert_eq!(value["titan"], 1, "the version: {value}");
-        // Events, results of a map and rows of an export all have the type `task`. Those of a map have a `seq`, those of an export a
-        // `label`.
-        let name = match kind {
+    pub fn assert_conforms(&self, value: &Value) {
+        let type_tag = value["type"].as_str().unwrap_or_else(|| panic!("the object has no type: {value}"));
+        assert_eq!(value["titan"], 1, "unexpected schema version: {value}");
+        // Task events, map results and export rows all have the type `task`. Only map results have a `seq`, and only
+        // export rows have a `label`.
+        let name = match type_tag {
             "task" if value.get("seq").is_some() => "map.task",
             "task" if value.get("label").is_some() => "export.task",
-            kind => kind,
+            type_tag => type_tag,
         };
-        let problems = self.problems_of_object(name, value, kind);
-        assert!(problems.is_empty(), "{}\nin {value}", problems.join("\n"));
+        let errors = self.validate_object(name, value, type_tag);
+        assert!(errors.is_empty(), "{}\nin {value}", errors.join("\n"));
     }
 
-    fn problems_of_object(&self, name: &str, value: &Value, at: &str) -> Vec<String> {
+    fn validate_object(&self, name: &str, value: &Value, location: &str) -> Vec<String> {
         let Some(keys) = self.objects.get(name) else {
-            return vec![format!("{at}: the document has no object '{name}'")];
+            return vec![format!("{location}: the document has no object '{name}'")];
         };
-        let Value::Object(object) = value else { return vec![format!("{at}: {value} is no object")] };
-        let legacy = || self.legacy.iter().filter(|key| key.object == name);
-        let known = || keys.iter().map(|key| &key.name).chain(legacy().map(|key| &key.name));
-        let unknown = object.keys().filter(|key| !known().any(|known| known == *key));
-        let mut problems: Vec<String> = unknown.map(|key| format!("{at}.{key}: not in the document")).collect();
-        problems.extend(keys.iter().flat_map(|key| self.problems_of_key(key, object, at)));
-        problems.extend(legacy().filter_map(|key| key.problem(object, at)));
-        problems
+        let Value::Object(object) = value else { return vec![format!("{location}: {value} is not an object")] };
+        let legacy_keys = || self.legacy_keys.iter().filter(|key| key.object == name);
+        let documented_names = || keys.iter().map(|key| &key.name).chain(legacy_keys().map(|key| &key.name));
+        let unknown_keys = object.keys().filter(|key| !documented_names().any(|known_name| known_name == *key));
+        let mut errors: Vec<String> =
+            unknown_keys.map(|key| format!("{location}.{key}: not in the document")).collect();
+        errors.extend(keys.iter().flat_map(|key| self.validate_key(key, object, location)));
+        errors.extend(legacy_keys().filter_map(|key| key.validate(object, location)));
+        errors
     }
 
-    fn problems_of_key(&self, key: &Key, object: &Map<String, Value>, at: &str) -> Vec<String> {
-        let at = format!("{at}.{}", key.name);
-        let is_due = key.only_when.as_ref().is_none_or(|other| object.get(other) == Some(&Value::Bool(true)));
+    fn validate_key(&self, key: &KeySpec, object: &Map<String, Value>, location: &str) -> Vec<String> {
+        let location = format!("{location}.{}", key.name);
+        let is_required = key
+            .condition_key
+            .as_ref()
+            .is_none_or(|condition_key| object.get(condition_key) == Some(&Value::Bool(true)));
         match object.get(&key.name) {
-            None if is_due => vec![format!("{at}: missing")],
+            None if is_required => vec![format!("{location}: missing")],
             None => Vec::new(),
-            Some(_) if !is_due => vec![format!("{at}: has no place here")],
-            Some(value) => self.problems_of_value(&key.kind, value, &at),
+            Some(_) if !is_required => vec![format!("{location}: must be absent")],
+            Some(value) => self.validate_value(&key.value_type, value, &location),
         }
     }
 
-    /// Lists what is wrong with a value for a type. Empty if one of the type's alternatives fits.
-    fn problems_of_value(&self, kind: &str, value: &Value, at: &str) -> Vec<String> {
-        let mut all = Vec::new();
-        for alternative in kind.split(" or ") {
-            let problems = self.problems_of_alternative(alternative.trim(), value, at);
-            if problems.is_empty() {
+    /// Returns the validation errors for `value`. The result is empty if any alternative of `value_type` matches.
+    fn validate_value(&self, value_type: &str, value: &Value, location: &str) -> Vec<String> {
+        let mut all_errors = Vec::new();
+        for alternative in value_type.split(" or ") {
+            let errors = self.validate_alternative(alternative.trim(), value, location);
+            if errors.is_empty() {
                 return Vec::new();
             }
-            all.extend(problems);
+            all_errors.extend(errors);
         }
-        all
+        all_errors
     }
 
-    fn problems_of_alternative(&self, kind: &str, value: &Value, at: &str) -> Vec<String> {
-        let fits = match kind {
+    fn validate_alternative(&self, value_type: &str, value: &Value, location: &str) -> Vec<String> {
+        let is_match = match value_type {
             "string" => value.is_string(),
             "integer" => value.is_u64(),
             "number" => value.as_f64().is_some_and(|number| number >= 0.0),
             "boolean" => value.is_boolean(),
             "null" => value.is_null(),
-            texts if texts.starts_with('"') => {
-                texts.split_whitespace().any(|text| Some(text.trim_matches('"')) == value.as_str())
+            literals if literals.starts_with('"') => {
+                literals.split_whitespace().any(|literal| Some(literal.trim_matches('"')) == value.as_str())
             }
-            nested => return self.problems_of_nested(nested, value, at),
+            compound_type => return self.validate_compound(compound_type, value, location),
         };
-        if fits { Vec::new() } else { vec![format!("{at}: {value} is no {kind}")] }
+        if is_match { Vec::new() } else { vec![format!("{location}: expected {value_type}, found {value}")] }
     }
 
-    fn problems_of_nested(&self, kind: &str, value: &Value, at: &str) -> Vec<String> {
-        let (word, rest) = kind.split_once(' ').unwrap_or((kind, ""));
-        match (word, value) {
-            ("object", value) => self.problems_of_object(rest, value, at),
+    fn validate_compound(&self, value_type: &str, value: &Value, location: &str) -> Vec<String> {
+        let (keyword, rest) = value_type.split_once(' ').unwrap_or((value_type, ""));
+        match (keyword, value) {
+            ("object", value) => self.validate_object(rest, value, location),
             ("list", Value::Array(items)) => {
-                let of = rest.trim_start_matches("of ");
-                items.iter().flat_map(|item| self.problems_of_value(of, item, &format!("{at}[]"))).collect()
+                let item_type = rest.trim_start_matches("of ");
+                items.iter().flat_map(|item| self.validate_value(item_type, item, &format!("{location}[]"))).collect()
             }
             ("map", Value::Object(items)) => {
-                let of = rest.trim_start_matches("of ");
-                items.iter().flat_map(|(key, item)| self.problems_of_value(of, item, &format!("{at}.{key}"))).collect()
+                let item_type = rest.trim_start_matches("of ");
+                items
+                    .iter()
+                    .flat_map(|(key, item)| self.validate_value(item_type, item, &format!("{location}.{key}")))
+                    .collect()
             }
-            ("list" | "map", value) => vec![format!("{at}: {value} is no {kind}")],
-            _ => panic!("{at}: the document's type '{kind}' can't be read"),
+            ("list" | "map", value) => vec![format!("{location}: expected {value_type}, found {value}")],
+            _ => panic!("{location}: cannot parse the documented type '{value_type}'"),
         }
     }
 }
 
-/// Splits a table row into cells. Returns None for other lines, including a table's header and separator.
-fn cells(line: &str) -> Option<Vec<&str>> {
+/// Splits a table row into cells. Returns `None` for other lines, including a table's header and separator.
+fn parse_table_row(line: &str) -> Option<Vec<&str>> {
     line.starts_with("| `").then(|| line.trim_matches('|').split('|').map(str::trim).collect())
 }
 
-/// Reads a row of an object's table.
-fn key(cells: &[&str]) -> Key {
-    let [name, kind, description] = cells else { panic!("expected key, type and description: {cells:?}") };
+/// Parses a row of an object's table.
+fn parse_key(cells: &[&str]) -> KeySpec {
+    let [name, value_type, description] = cells else { panic!("expected key, type and description: {cells:?}") };
     let condition = description.strip_prefix("only if ").map(|rest| rest.split_once(':').expect(description).0);
-    Key { name: plain(name), kind: plain(kind).replace('?', " or null"), only_when: condition.map(plain) }
+    KeySpec {
+        name: strip_backticks(name),
+        value_type: strip_backticks(value_type).replace('?', " or null"),
+        condition_key: condition.map(strip_backticks),
+    }
 }
 
-/// Reads a row of the table of legacy keys.
-fn legacy_key(cells: &[&str]) -> LegacyKey {
-    let [object, name, current, values] = cells else { panic!("expected four columns: {cells:?}") };
+/// Parses a row of the legacy keys table.
+fn parse_legacy_key(cells: &[&str]) -> LegacyKey {
+    let [object, name, current_name, values] = cells else { panic!("expected four columns: {cells:?}") };
     let pairs = values.split_terminator(", ").map(|pair| pair.split_once(" for ").expect(values));
-    let values = pairs.map(|(legacy, current)| (current.to_owned(), Value::from(legacy))).collect();
-    LegacyKey { object: plain(object), name: plain(name), current: plain(current), values }
+    let value_map =
+        pairs.map(|(legacy_value, current_value)| (current_value.to_owned(), Value::from(legacy_value))).collect();
+    LegacyKey {
+        object: strip_backticks(object),
+        name: strip_backticks(name),
+        current_name: strip_backticks(current_name),
+        value_map,
+    }
 }
 
-fn plain(text: &str) -> String {
+fn strip_backticks(text: &str) -> String {
     text.replace('`', "")
 }
 
@@ -206,24 +229,24 @@ fn plain(text: &str) -> String {
 mod tests {
     use serde_json::json;
 
-    use super::Contract;
+    use super::JsonContract;
 
     const DOCUMENT: &str = "### `box`\n\n| Key | Type | Description |\n|---|---|---|\n\
         | `open` | boolean | |\n\
         | `inside` | list of object thing? | only if `open`: the contents |\n\
         ### `thing`\n| `kind` | \"a\" \"b\" | |\n";
 
-    fn problems(value: &serde_json::Value) -> Vec<String> {
-        Contract::parse(DOCUMENT).problems_of_object("box", value, "box")
+    fn validate_box(value: &serde_json::Value) -> Vec<String> {
+        JsonContract::parse(DOCUMENT).validate_object("box", value, "box")
     }
 
     #[test]
-    fn an_object_is_as_the_document_says_or_it_is_told_why_not() {
-        let full = json!({"titan": 1, "type": "box", "open": true, "inside": [{"kind": "b"}]});
-        assert!(problems(&full).is_empty(), "{:?}", problems(&full));
-        assert!(problems(&json!({"titan": 1, "type": "box", "open": false})).is_empty());
-        assert!(problems(&json!({"titan": 1, "type": "box", "open": true, "inside": null})).is_empty());
-        for wrong in [
+    fn validates_objects_against_document() {
+        let complete_box = json!({"titan": 1, "type": "box", "open": true, "inside": [{"kind": "b"}]});
+        assert!(validate_box(&complete_box).is_empty(), "{:?}", validate_box(&complete_box));
+        assert!(validate_box(&json!({"titan": 1, "type": "box", "open": false})).is_empty());
+        assert!(validate_box(&json!({"titan": 1, "type": "box", "open": true, "inside": null})).is_empty());
+        for invalid_box in [
             json!({"titan": 1, "type": "box", "open": true}),
             json!({"titan": 1, "type": "box", "open": false, "inside": null}),
             json!({"titan": 1, "type": "box", "open": true, "inside": [{"kind": "c"}]}),
@@ -234,14 +257,15 @@ mod tests {
             json!({"titan": 1, "type": "box", "open": null}),
             json!({"titan": 1, "type": "box", "open": true, "inside": [{"titan": 1, "kind": "a"}]}),
         ] {
-            assert!(!problems(&wrong).is_empty(), "{wrong}");
+            assert!(!validate_box(&invalid_box).is_empty(), "{invalid_box}");
         }
     }
 
     #[test]
-    fn a_legacy_key_is_required_and_matches_its_current_key() {
-        let contract = Contract::parse(&format!("{DOCUMENT}## Legacy keys\n| `thing` | `sort` | `kind` | x for a |\n"));
-        let is_valid = |value| contract.problems_of_object("thing", &value, "thing").is_empty();
+    fn legacy_key_is_required_and_must_match_current_key() {
+        let contract =
+            JsonContract::parse(&format!("{DOCUMENT}## Legacy keys\n| `thing` | `sort` | `kind` | x for a |\n"));
+        let is_valid = |value| contract.validate_object("thing", &value, "thing").is_empty();
         assert!(is_valid(json!({"kind": "a", "sort": "x"})));
         assert!(is_valid(json!({"kind": "b", "sort": "b"})));
         assert!(!is_valid(json!({"kind": "a"})));

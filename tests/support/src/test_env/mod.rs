@@ -1,23 +1,21 @@
-//! Parts for tests of titan's command line. titan runs at a [`Desk`], with a home and an environment of its own.
+//! The harness for CLI tests, which run titan on the local machine in an isolated [`TestEnv`].
 //!
-//! # Layout
-//! - this file: the [`Desk`], and what a titan that ran there has [`Left`] behind.
-//! - [`batches`]: batches that are killed, interrupted and resumed.
-//! - [`hosts`]: a cluster of shells, its daemons and its viewers.
-//! - [`running`]: a running titan, and how it ended.
-//! - [`terminal`]: a pseudo terminal, and what a person sees on it.
-//! - [`picture`]: pictures and escape counts, and the expected ones.
-//! - [`contract`]: compares JSON objects with what `docs/reference/json.md` says.
-//! - [`stranger`]: hosts that answer as no agent does.
-//! - [`other_user`]: a desk that belongs to another user.
+//! - [`batches`]: helpers to kill, interrupt and resume batches.
+//! - [`contract`]: validates JSON output against `docs/reference/json.md`.
+//! - [`fake_agent`]: hosts that run a script instead of an agent.
+//! - [`images`]: reads rendered images and computes the expected ones.
+//! - [`other_user`]: an environment owned by another user.
+//! - [`process`]: spawns processes and checks their output.
+//! - [`shell_hosts`]: a cluster of local shells, for tests of detached batches.
+//! - [`terminal`]: a pseudoterminal that renders its screen contents.
 
 pub mod batches;
 pub mod contract;
-pub mod hosts;
+pub mod fake_agent;
+pub mod images;
 pub mod other_user;
-pub mod picture;
-pub mod running;
-pub mod stranger;
+pub mod process;
+pub mod shell_hosts;
 pub mod terminal;
 
 use std::fs;
@@ -32,244 +30,259 @@ use tempfile::TempDir;
 use titan_prerequisites::{can_unshare, has_programs, is_root};
 
 use crate::failure_report;
-use crate::program::titan;
+use crate::program::titan_path;
 use crate::testbed::wait_until;
-pub use running::{Outcome, Running};
+pub use process::{ProcessOutput, TestProcess};
 
-/// Longest wait for a condition that usually needs no more than a moment.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+/// Default timeout for conditions that are normally met almost immediately.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The width that texts are wrapped at, in columns.
-pub const COLUMNS: &str = "100";
+/// The value of `$COLUMNS` in tests, which sets the width at which titan wraps text.
+pub const TERMINAL_COLUMNS: &str = "100";
 
-/// The place where a person types: a home, a folder to work in, and nothing else.
+/// An isolated environment for running titan, with temporary home, working, runtime and `$TMPDIR` directories.
 #[derive(Debug)]
-pub struct Desk {
-    folder: TempDir,
+pub struct TestEnv {
+    root: TempDir,
 }
 
-impl Default for Desk {
+impl Default for TestEnv {
     fn default() -> Self {
         Self::new()
     }
 }
 
-impl Drop for Desk {
+impl Drop for TestEnv {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            failure_report::record_batch_logs(&self.batches(), |program| self.command(program));
-            failure_report::record_kept(self.folder.path());
-            self.folder.disable_cleanup(true);
+            failure_report::print_batch_logs(&self.batches_dir(), |program| self.command(program));
+            failure_report::print_preserved_dir(self.root.path());
+            self.root.disable_cleanup(true);
         }
-        // The agents of a killed titan would otherwise stay for their lease, and load the machine for later tests.
-        self.processes().into_iter().for_each(|(pid, _)| running::send_signal(pid, Signal::KILL));
+        // Otherwise, the agents of a killed titan would run until their lease expires and slow down later tests.
+        self.processes().into_iter().for_each(|(pid, _)| process::send_signal(pid, Signal::KILL));
     }
 }
 
-impl Desk {
-    /// A new desk, with an empty home, and a titan that is built: tests measure how long it takes.
+impl TestEnv {
+    /// Creates an environment with an empty home directory. Also builds titan, so that compilation does not distort the
+    /// test's timing.
     pub fn new() -> Self {
-        titan();
+        titan_path();
         // Titan reports resolved paths, and on macOS the temporary directory is behind a symlink.
-        let parent = std::env::temp_dir().canonicalize().expect("there is a temporary directory");
-        let folder = tempfile::Builder::new().prefix("desk-").tempdir_in(parent).expect("a folder can be made");
-        let desk = Self { folder };
+        let parent = std::env::temp_dir().canonicalize().expect("the temporary directory exists");
+        let root = tempfile::Builder::new().prefix("desk-").tempdir_in(parent).expect("failed to create a directory");
+        let env = Self { root };
         for name in ["home", "work", "run", "tmp"] {
-            fs::create_dir(desk.folder.path().join(name)).expect("a folder can be made");
+            fs::create_dir(env.root.path().join(name)).expect("failed to create a directory");
         }
-        let private = fs::Permissions::from_mode(0o700);
-        fs::set_permissions(desk.folder.path().join("run"), private).expect("it was made just now");
-        desk
+        let private_mode = fs::Permissions::from_mode(0o700);
+        fs::set_permissions(env.root.path().join("run"), private_mode).expect("failed to set permissions");
+        env
     }
 
-    /// The person's home.
+    /// Returns the path of the home directory.
     pub fn home(&self) -> PathBuf {
-        self.folder.path().join("home")
+        self.root.path().join("home")
     }
 
-    /// A file in the folder where titan runs.
+    /// Returns the path of `name` in the working directory.
     pub fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join("work").join(name)
+        self.root.path().join("work").join(name)
     }
 
-    /// Writes a file into the folder where titan runs.
-    pub fn write(&self, name: &str, text: impl AsRef<[u8]>) -> PathBuf {
+    /// Writes a file in the working directory, creating parent directories as needed, and returns its path.
+    pub fn write(&self, name: &str, contents: impl AsRef<[u8]>) -> PathBuf {
         let path = self.path(name);
-        fs::create_dir_all(path.parent().expect("it is in the desk")).expect("the desk can be written");
-        fs::write(&path, text).expect("the desk can be written");
+        fs::create_dir_all(path.parent().expect("the path has a parent")).expect("failed to create a directory");
+        fs::write(&path, contents).expect("failed to write a file");
         path
     }
 
-    /// Reads a file of the folder where titan runs.
+    /// Reads a file in the working directory.
     #[track_caller]
     pub fn read(&self, name: &str) -> Vec<u8> {
         fs::read(self.path(name)).unwrap_or_else(|error| panic!("{name}: {error}"))
     }
 
-    /// Reads a file of the folder where titan runs, as text.
+    /// Reads a UTF-8 file in the working directory.
     #[track_caller]
-    pub fn text(&self, name: &str) -> String {
+    pub fn read_text(&self, name: &str) -> String {
         String::from_utf8(self.read(name)).unwrap_or_else(|error| panic!("{name}: {error}"))
     }
 
-    /// A command that runs at this desk. It sees nothing of the test's own environment but PATH, and `$titan` is the program under test.
+    /// Returns a command that runs `program` in this environment.
+    ///
+    /// The command inherits only `PATH` from the test process. `$titan` is set to the path of the titan executable.
     pub fn command(&self, program: impl AsRef<Path>) -> Command {
         let mut command = Command::new(program.as_ref());
-        let base = self.folder.path();
+        let root = self.root.path();
         command
             .env_clear()
             .env("PATH", std::env::var_os("PATH").unwrap_or_default())
             .env("HOME", self.home())
-            .env("XDG_RUNTIME_DIR", base.join("run"))
-            .env("TMPDIR", base.join("tmp"))
-            .env("COLUMNS", COLUMNS)
+            .env("XDG_RUNTIME_DIR", root.join("run"))
+            .env("TMPDIR", root.join("tmp"))
+            .env("COLUMNS", TERMINAL_COLUMNS)
             .env("LANG", "C.UTF-8")
-            .env("titan", titan())
-            .current_dir(base.join("work"))
+            .env("titan", titan_path())
+            .current_dir(root.join("work"))
             .stdin(Stdio::null());
         command
     }
 
-    /// A titan command with these arguments, split at blanks.
-    pub fn titan(&self, words: &str) -> Command {
-        let mut command = self.command(titan());
-        command.args(words.split_whitespace());
+    /// Returns a titan command. `args` is split on whitespace.
+    pub fn titan_command(&self, args: &str) -> Command {
+        let mut command = self.command(titan_path());
+        command.args(args.split_whitespace());
         command
     }
 
-    /// A command that runs a line of sh.
-    pub fn line(&self, line: &str) -> Command {
+    /// Returns a command that runs a shell script.
+    pub fn sh_command(&self, script: &str) -> Command {
         let mut command = self.command("/bin/sh");
-        command.args(["-c", line]);
+        command.args(["-c", script]);
         command
     }
 
-    /// Runs a line of sh to its end.
+    /// Runs a shell script and waits for it to exit.
     #[track_caller]
-    pub fn sh(&self, line: &str) -> Outcome {
-        Running::start(&mut self.line(line)).wait()
+    pub fn run_sh(&self, script: &str) -> ProcessOutput {
+        TestProcess::spawn(&mut self.sh_command(script)).wait()
     }
 
-    /// Runs titan with these words to its end.
+    /// Runs titan and waits for it to exit. `args` is split on whitespace.
     #[track_caller]
-    pub fn run(&self, words: &str) -> Outcome {
-        Running::start(&mut self.titan(words)).wait()
+    pub fn run_titan(&self, args: &str) -> ProcessOutput {
+        TestProcess::spawn(&mut self.titan_command(args)).wait()
     }
 
-    /// Runs titan whose agents have these faults.
+    /// Like [`run_titan`](Self::run_titan), but injects `faults` into the agents.
     #[track_caller]
-    pub fn run_faulty(&self, faults: &str, words: &str) -> Outcome {
-        Running::start(self.titan(words).env(titan_agent::faults::VARIABLE, faults)).wait()
+    pub fn run_titan_with_faults(&self, faults: &str, args: &str) -> ProcessOutput {
+        TestProcess::spawn(self.titan_command(args).env(titan_agent::faults::VARIABLE, faults)).wait()
     }
 
-    /// Starts titan whose agents have these faults, and waits until a task runs. The words have to contain `-v`.
+    /// Spawns titan with `faults` injected into its agents, and waits until a task starts. `args` must include `-v`.
     #[track_caller]
-    pub fn start_faulty(&self, faults: &str, words: &str) -> Running {
-        let mut running = Running::start(self.titan(words).env(titan_agent::faults::VARIABLE, faults));
-        running.wait_for(" started on ");
-        running
+    pub fn spawn_titan_with_faults(&self, faults: &str, args: &str) -> TestProcess {
+        let mut process = TestProcess::spawn(self.titan_command(args).env(titan_agent::faults::VARIABLE, faults));
+        process.wait_for_stderr(" started on ");
+        process
     }
 
-    /// The file that [`unblock`](Self::unblock) creates.
-    pub fn gate(&self) -> PathBuf {
-        self.folder.path().join("gate")
+    /// Returns the path of the gate file, which blocked tasks wait for. [`unblock_tasks`](Self::unblock_tasks) creates
+    /// it.
+    pub fn gate_path(&self) -> PathBuf {
+        self.root.path().join("gate")
     }
 
-    /// A fault that blocks kernel tasks (`N` or `N..`) until [`unblock`](Self::unblock).
-    pub fn block(&self, tasks: &str) -> String {
-        format!("block:{tasks}:{}", self.gate().display())
+    /// Returns a fault specification that makes agents block kernel tasks until [`unblock_tasks`](Self::unblock_tasks)
+    /// is called. `tasks` is a task number `N` or a range `N..`.
+    pub fn blocking_fault(&self, tasks: &str) -> String {
+        format!("block:{tasks}:{}", self.gate_path().display())
     }
 
-    /// Shell code that blocks until [`unblock`](Self::unblock).
+    /// Returns a shell script that blocks until [`unblock_tasks`](Self::unblock_tasks) is called.
     pub fn blocking_script(&self) -> String {
-        format!("until test -e {}; do sleep 0.05; done", self.gate().display())
+        format!("until test -e {}; do sleep 0.05; done", self.gate_path().display())
     }
 
-    /// Lets blocked tasks continue.
-    pub fn unblock(&self) {
-        fs::write(self.gate(), "").expect("the desk can be written");
+    /// Allows all blocked tasks to continue.
+    pub fn unblock_tasks(&self) {
+        fs::write(self.gate_path(), "").expect("failed to create the gate file");
     }
 
-    /// Runs a shell script with a private file system of that size mounted on `directory`. None if the test is skipped.
+    /// Runs a shell script with a private tmpfs of `size_bytes` mounted at `mount_point`. Returns `None` if the test is
+    /// skipped.
     #[track_caller]
-    pub fn sh_with_small_disk(&self, directory: &str, size_bytes: u64, script: &str) -> Option<Outcome> {
+    pub fn run_sh_with_small_disk(&self, mount_point: &str, size_bytes: u64, script: &str) -> Option<ProcessOutput> {
         if !(is_root() && has_programs(&["mount"]) && can_unshare(&["-m"], "mount -t tmpfs none /tmp")) {
             return None;
         }
-        let mount = format!("mkdir -p {directory} && mount -t tmpfs -o size={size_bytes},mode=700 none {directory}");
+        let mount =
+            format!("mkdir -p {mount_point} && mount -t tmpfs -o size={size_bytes},mode=700 none {mount_point}");
         Some(
-            Running::start(self.command("unshare").args(["-m", "sh", "-c", &format!("{mount} || exit 99\n{script}")]))
-                .wait(),
+            TestProcess::spawn(self.command("unshare").args([
+                "-m",
+                "sh",
+                "-c",
+                &format!("{mount} || exit 99\n{script}"),
+            ]))
+            .wait(),
         )
     }
 
-    /// The folder that holds the directories of batches.
-    pub fn batches(&self) -> PathBuf {
+    /// Returns the directory in which titan stores batches.
+    pub fn batches_dir(&self) -> PathBuf {
         self.home().join(".local/state/titan/batches")
     }
 
-    /// Everything that titans have left behind at this desk.
-    pub fn left(&self) -> Left {
-        let names = |folder: &Path| -> Vec<String> {
-            let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    /// Returns the files and processes that titan has not cleaned up.
+    pub fn leftovers(&self) -> EnvLeftovers {
+        let file_names = |dir: &Path| -> Vec<String> {
+            let entries = fs::read_dir(dir).into_iter().flatten().flatten();
             entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
         };
-        let base = self.folder.path();
-        let batches = names(&self.batches()).into_iter().filter(|name| name != ".lock");
-        let mut files: Vec<String> = batches.flat_map(|name| left_of_batch(&self.batches().join(name))).collect();
-        files.extend(names(&base.join("work")).into_iter().filter(|name| name.contains(".titan-")));
-        files.extend(names(&base.join("run")));
-        files.extend(names(&base.join("tmp")));
-        Left { files, processes: self.processes() }
+        let root = self.root.path();
+        let batch_ids = file_names(&self.batches_dir()).into_iter().filter(|name| name != ".lock");
+        let mut files: Vec<String> =
+            batch_ids.flat_map(|name| batch_leftovers(&self.batches_dir().join(name))).collect();
+        files.extend(file_names(&root.join("work")).into_iter().filter(|name| name.contains(".titan-")));
+        files.extend(file_names(&root.join("run")));
+        files.extend(file_names(&root.join("tmp")));
+        EnvLeftovers { files, processes: self.processes() }
     }
 
-    /// Processes that have this desk's home in their environment, as pid and name, without zombies. Empty where there is no `/proc`.
+    /// Returns the PID and name of each process whose `$HOME` is this environment's home directory, excluding zombies.
+    ///
+    /// The result is empty on systems without `/proc`.
     pub fn processes(&self) -> Vec<(u32, String)> {
-        let mark = format!("HOME={}", self.home().display());
+        let marker = format!("HOME={}", self.home().display());
         let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
         let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
-        pids.filter_map(|pid| Some((pid, marked_process(pid, mark.as_bytes())?))).collect()
+        pids.filter_map(|pid| Some((pid, process_name_if_marked(pid, marker.as_bytes())?))).collect()
     }
 
-    /// Pids of this desk's agents. The watcher above each agent isn't among them.
-    pub fn agents(&self) -> Vec<u32> {
+    /// Returns the PIDs of the agents in this environment, excluding the watcher process that is each agent's parent.
+    pub fn agent_pids(&self) -> Vec<u32> {
         let is_agent = |pid: &u32| {
-            let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-            environment.split(|byte| *byte == 0).any(|variable| variable.starts_with(b"TITAN_AGENT_WATCHED="))
+            let environ = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
+            environ.split(|byte| *byte == 0).any(|variable| variable.starts_with(b"TITAN_AGENT_WATCHED="))
         };
         self.processes().into_iter().map(|(pid, _)| pid).filter(is_agent).collect()
     }
 
-    /// Waits until nothing is left: no process, no batch, no temporary file.
+    /// Waits until no processes, active batches or temporary files remain.
     #[track_caller]
-    pub fn wait_until_tidy(&self) {
-        let mut left = self.left();
-        let tidy = crate::testbed::wait::holds_within(PATIENCE, || {
-            left = self.left();
-            left.is_nothing()
+    pub fn wait_for_cleanup(&self) {
+        let mut leftovers = self.leftovers();
+        let is_clean = crate::testbed::wait::poll_until(WAIT_TIMEOUT, || {
+            leftovers = self.leftovers();
+            leftovers.is_empty()
         });
-        assert!(tidy, "this is left: {left:?}");
+        assert!(is_clean, "cleanup timed out: {leftovers:?}");
     }
 
-    /// Waits until that many agents of this desk run.
+    /// Waits until exactly `count` agents are running in this environment.
     #[track_caller]
     pub fn wait_for_agents(&self, count: usize) {
-        wait_until(PATIENCE, &format!("{count} agents run"), || self.agents().len() == count);
+        wait_until(WAIT_TIMEOUT, &format!("{count} agents are running"), || self.agent_pids().len() == count);
     }
 
-    /// Every file and folder in the home.
+    /// Recursively lists all files and directories in the home directory.
     pub fn home_files(&self) -> Vec<PathBuf> {
-        let mut found = vec![self.home()];
-        let mut next = 0;
-        while let Some(folder) = found.get(next) {
-            let entries: Vec<_> = fs::read_dir(folder).into_iter().flatten().flatten().map(|e| e.path()).collect();
-            found.extend(entries);
-            next += 1;
+        let mut paths = vec![self.home()];
+        let mut next_index = 0;
+        while let Some(dir) = paths.get(next_index) {
+            let entries: Vec<_> = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
+            paths.extend(entries);
+            next_index += 1;
         }
-        found.split_off(1)
+        paths.split_off(1)
     }
 
-    /// The names in the folder where titan runs, in order.
+    /// Returns the sorted names of the entries in the working directory.
     pub fn work_files(&self) -> Vec<String> {
         let entries = fs::read_dir(self.path("")).into_iter().flatten().flatten();
         let mut names: Vec<String> = entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
@@ -278,31 +291,32 @@ impl Desk {
     }
 }
 
-/// Traces that titans have left behind.
+/// Files and processes that remain in a [`TestEnv`] although titan should have cleaned them up.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Left {
-    /// Directories of batches, temporary files.
+pub struct EnvLeftovers {
+    /// Temporary files, and the directories of batches that are still locked.
     pub files: Vec<String>,
-    /// Processes, as pid and name.
+    /// The PID and name of each process.
     pub processes: Vec<(u32, String)>,
 }
 
-impl Left {
-    /// True if nothing at all is left.
-    pub fn is_nothing(&self) -> bool {
+impl EnvLeftovers {
+    /// Returns `true` if no files and no processes remain.
+    pub fn is_empty(&self) -> bool {
         self.files.is_empty() && self.processes.is_empty()
     }
 }
 
-/// Lists what a batch shouldn't have left: its whole directory while somebody still works on it, and otherwise files
-/// that nobody needs.
-fn left_of_batch(batch: &Path) -> Vec<String> {
-    let shown = |name: &str| format!("{}/{name}", batch.file_name().unwrap_or_default().display());
-    let is_free = fs::File::open(batch.join("lock")).is_ok_and(|lock| lock.try_lock().is_ok());
-    if !is_free {
-        return vec![shown("")];
+/// Lists the leftovers of one batch: the directory itself if a process still holds its lock, or else the unexpected
+/// files in it.
+fn batch_leftovers(batch_dir: &Path) -> Vec<String> {
+    let relative_path = |name: &str| format!("{}/{name}", batch_dir.file_name().unwrap_or_default().display());
+    let is_unlocked = fs::File::open(batch_dir.join("lock")).is_ok_and(|lock| lock.try_lock().is_ok());
+    if !is_unlocked {
+        return vec![relative_path("")];
     }
-    let stays: &[&str] = match batch.join("ended").exists() {
+    // A batch has the file `ended` once it has finished. An unfinished batch also keeps the files that it needs to resume.
+    let allowed_names: &[&str] = match batch_dir.join("ended").exists() {
         true => &[
             "lock",
             "journal",
@@ -354,22 +368,23 @@ fn left_of_batch(batch: &Path) -> Vec<String> {
             "requests",
         ],
     };
-    let entries = fs::read_dir(batch).into_iter().flatten().flatten();
+    let entries = fs::read_dir(batch_dir).into_iter().flatten().flatten();
     let names = entries.map(|entry| entry.file_name().to_string_lossy().into_owned());
-    names.filter(|name| !stays.contains(&name.as_str())).map(|name| shown(&name)).collect()
+    names.filter(|name| !allowed_names.contains(&name.as_str())).map(|name| relative_path(&name)).collect()
 }
 
-fn marked_process(pid: u32, mark: &[u8]) -> Option<String> {
-    let folder = Path::new("/proc").join(pid.to_string());
-    let environment = fs::read(folder.join("environ")).ok()?;
-    let stat = fs::read_to_string(folder.join("stat")).ok()?;
+/// Returns the name of a process if it is alive and its environment contains the entry `marker`.
+fn process_name_if_marked(pid: u32, marker: &[u8]) -> Option<String> {
+    let proc_dir = Path::new("/proc").join(pid.to_string());
+    let environ = fs::read(proc_dir.join("environ")).ok()?;
+    let stat = fs::read_to_string(proc_dir.join("stat")).ok()?;
     let is_zombie = stat.rsplit_once(") ")?.1.starts_with('Z');
-    let is_marked = environment.split(|byte| *byte == 0).any(|variable| variable == mark);
-    (is_marked && !is_zombie).then(|| fs::read_to_string(folder.join("comm")).unwrap_or_default().trim().to_owned())
+    let has_marker = environ.split(|byte| *byte == 0).any(|variable| variable == marker);
+    (has_marker && !is_zombie).then(|| fs::read_to_string(proc_dir.join("comm")).unwrap_or_default().trim().to_owned())
 }
 
-/// Returns what the script of a report's page draws.
-pub fn drawn(page: &str) -> Value {
-    let data = page.split_once("id=\"data\">").and_then(|(_, rest)| rest.split_once("</script>"));
-    serde_json::from_str(data.expect("each page has data").0).expect("titan wrote it")
+/// Extracts the JSON data that is embedded in an HTML report.
+pub fn parse_report_data(html: &str) -> Value {
+    let data = html.split_once("id=\"data\">").and_then(|(_, rest)| rest.split_once("</script>"));
+    serde_json::from_str(data.expect("the report has no data element").0).expect("invalid report data")
 }

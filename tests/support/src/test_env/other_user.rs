@@ -1,4 +1,4 @@
-//! A desk that belongs to another user, for tests of what users can do to each other. Needs root.
+//! A test environment owned by another user, for testing isolation between users. Requires root.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, chown};
@@ -6,80 +6,82 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::Desk;
+use super::TestEnv;
 use crate::program;
 
-/// Parents of the folders in which an agent's socket may be.
-const PARENTS: [&str; 3] = ["/tmp", "/var/tmp", "/dev/shm"];
+/// Directories under which an agent may create its socket directory.
+const SOCKET_DIR_PARENTS: [&str; 3] = ["/tmp", "/var/tmp", "/dev/shm"];
 
-/// A desk whose titan runs as a user of its own.
+/// A [`TestEnv`] whose commands run as a different user.
 #[derive(Debug)]
-pub struct OtherUser {
-    /// The desk.
-    pub desk: Desk,
+pub struct OtherUserEnv {
+    /// The underlying environment.
+    pub env: TestEnv,
     uid: u32,
 }
 
-impl OtherUser {
-    /// Makes a desk for the user of that number. Returns None, after a loud line on stderr, if titan can't be run as
-    /// that user.
-    pub fn become_one(uid: u32) -> Option<Self> {
+impl OtherUserEnv {
+    /// Creates an environment owned by `uid`. Returns `None` if the test is skipped because it does not run as root.
+    pub fn create(uid: u32) -> Option<Self> {
         if !titan_prerequisites::is_root() {
             return None;
         }
-        let desk = Desk::new();
-        let base = desk.home().parent().expect("a desk has a folder").to_owned();
-        for folder in [base.clone(), desk.home(), desk.path(""), base.join("run"), base.join("tmp")] {
-            chown(folder, Some(uid), Some(uid)).expect("root may give");
+        let env = TestEnv::new();
+        let root = env.home().parent().expect("the home directory has a parent").to_owned();
+        for dir in [root.clone(), env.home(), env.path(""), root.join("run"), root.join("tmp")] {
+            chown(dir, Some(uid), Some(uid)).expect("failed to change the owner");
         }
-        fs::set_permissions(base, fs::Permissions::from_mode(0o755)).expect("it is ours");
-        let user = Self { desk, uid };
-        user.remove_meetings();
-        // The checkout may be in a directory that only its owner can enter.
-        program::write(&user.executable(), &fs::read(program::titan()).expect("titan is built"));
+        fs::set_permissions(root, fs::Permissions::from_mode(0o755)).expect("failed to set permissions");
+        let user = Self { env, uid };
+        user.remove_socket_dirs();
+        // Copy the executable, because the checkout may be in a directory that the other user cannot access.
+        program::write_executable(&user.executable(), &fs::read(program::titan_path()).expect("titan is built"));
         Some(user)
     }
 
-    /// The copy of titan that this user can run.
+    /// Returns the path of the copy of titan that this user can execute.
     pub fn executable(&self) -> PathBuf {
-        self.desk.home().with_file_name("titan")
+        self.env.home().with_file_name("titan")
     }
 
-    /// A command that runs a program as that user.
+    /// Returns a command that runs `program` as this user.
     pub fn command(&self, program: impl AsRef<Path>) -> Command {
-        let mut command = self.desk.command(program);
+        let mut command = self.env.command(program);
         command.uid(self.uid).gid(self.uid).env("titan", self.executable());
         command
     }
 
-    /// A titan command with these arguments, as that user.
-    pub fn titan(&self, words: &str) -> Command {
+    /// Returns a titan command that runs as this user. `args` is split on whitespace.
+    pub fn titan_command(&self, args: &str) -> Command {
         let mut command = self.command(self.executable());
-        command.args(words.split_whitespace());
+        command.args(args.split_whitespace());
         command
     }
 
-    /// Folders in which an agent of that user may be met, in order.
-    pub fn meetings(&self) -> [PathBuf; 3] {
-        PARENTS.map(|parent| Path::new(parent).join(format!("titan-meet-{}", self.uid)))
+    /// Returns the candidate directories for this user's agent sockets, in order of preference.
+    pub fn socket_dirs(&self) -> [PathBuf; 3] {
+        SOCKET_DIR_PARENTS.map(|parent| Path::new(parent).join(format!("titan-meet-{}", self.uid)))
     }
 
-    /// Sockets at which agents of that user are met.
+    /// Returns the paths of this user's existing agent sockets.
     pub fn sockets(&self) -> Vec<PathBuf> {
-        let entries = self.meetings().into_iter().filter_map(|folder| fs::read_dir(folder).ok()).flatten().flatten();
-        entries.map(|entry| entry.path()).filter(|path| path.extension().is_some_and(|end| end == "sock")).collect()
+        let entries = self.socket_dirs().into_iter().filter_map(|dir| fs::read_dir(dir).ok()).flatten().flatten();
+        entries
+            .map(|entry| entry.path())
+            .filter(|path| path.extension().is_some_and(|extension| extension == "sock"))
+            .collect()
     }
 
-    fn remove_meetings(&self) {
-        for folder in self.meetings() {
-            let is_folder = fs::symlink_metadata(&folder).is_ok_and(|data| data.is_dir());
-            let _ = if is_folder { fs::remove_dir_all(folder) } else { fs::remove_file(folder) };
+    fn remove_socket_dirs(&self) {
+        for dir in self.socket_dirs() {
+            let is_dir = fs::symlink_metadata(&dir).is_ok_and(|metadata| metadata.is_dir());
+            let _ = if is_dir { fs::remove_dir_all(dir) } else { fs::remove_file(dir) };
         }
     }
 }
 
-impl Drop for OtherUser {
+impl Drop for OtherUserEnv {
     fn drop(&mut self) {
-        self.remove_meetings();
+        self.remove_socket_dirs();
     }
 }

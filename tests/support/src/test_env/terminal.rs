@@ -1,5 +1,5 @@
-//! A pseudo terminal: takes what is typed, collects the bytes that programs write, and shows what a person sees of
-//! them.
+//! A pseudoterminal for tests of interactive behavior. It sends input, captures output, and renders the resulting
+//! screen contents.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
@@ -13,131 +13,132 @@ use rustix::fs::OFlags;
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{LocalModes, Winsize, tcgetattr, tcsetwinsize};
 
-/// Columns and lines of the terminal.
-const SIZE: (u16, u16) = (100, 30);
+/// Size of the terminal as `(columns, rows)`.
+const TERMINAL_SIZE: (u16, u16) = (100, 30);
 
-/// A pseudo terminal, with both of its ends.
+/// Both ends of a pseudoterminal. The test uses the master, and programs under test use the slave.
 #[derive(Debug)]
-pub struct Terminal {
-    ours: File,
-    theirs: File,
-    bytes: Arc<Mutex<Vec<u8>>>,
-    closing: Arc<AtomicBool>,
+pub struct PseudoTerminal {
+    master: File,
+    slave: File,
+    output: Arc<Mutex<Vec<u8>>>,
+    is_closing: Arc<AtomicBool>,
 }
 
-impl Terminal {
-    /// Opens a pseudo terminal.
+impl PseudoTerminal {
+    /// Opens a pseudoterminal and starts capturing its output.
     pub fn open() -> Self {
-        // rustix does not name this flag on macOS, whose posix_openpt passes it to open.
+        // rustix does not define this flag on macOS, but `posix_openpt` there passes it through to `open`.
         let close_on_exec = OpenptFlags::from_bits_retain(OFlags::CLOEXEC.bits());
-        let ours = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | close_on_exec).expect("there are pseudo terminals");
-        grantpt(&ours).and_then(|()| unlockpt(&ours)).expect("it is ours");
-        let name = ptsname(&ours, Vec::new()).expect("it has a name");
-        let theirs = OpenOptions::new().read(true).write(true).open(name.to_string_lossy().as_ref());
+        let master = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | close_on_exec).expect("openpt failed");
+        grantpt(&master).and_then(|()| unlockpt(&master)).expect("failed to unlock the pty");
+        let slave_path = ptsname(&master, Vec::new()).expect("ptsname failed");
+        let slave = OpenOptions::new().read(true).write(true).open(slave_path.to_string_lossy().as_ref());
         // macOS accepts a size only once both ends are open.
-        let (columns, lines) = SIZE;
-        let size = Winsize { ws_row: lines, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
-        tcsetwinsize(&ours, size).expect("it takes a size");
+        let (columns, rows) = TERMINAL_SIZE;
+        let size = Winsize { ws_row: rows, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
+        tcsetwinsize(&master, size).expect("failed to set the window size");
         let terminal = Self {
-            ours: ours.into(),
-            theirs: theirs.expect("it was opened just now"),
-            bytes: Arc::default(),
-            closing: Arc::default(),
+            master: master.into(),
+            slave: slave.expect("failed to open the pty slave"),
+            output: Arc::default(),
+            is_closing: Arc::default(),
         };
-        terminal.read_along();
+        terminal.spawn_reader();
         terminal
     }
 
-    fn read_along(&self) {
-        let mut ours = self.ours.try_clone().expect("a file can be shared");
-        let bytes = Arc::clone(&self.bytes);
-        let closing = Arc::clone(&self.closing);
+    fn spawn_reader(&self) {
+        let mut master = self.master.try_clone().expect("failed to duplicate the pty master");
+        let output = Arc::clone(&self.output);
+        let is_closing = Arc::clone(&self.is_closing);
         thread::spawn(move || {
             let mut buffer = [0; 4 << 10];
-            while let Ok(length @ 1..) = ours.read(&mut buffer) {
-                if closing.load(Ordering::Relaxed) {
+            while let Ok(length @ 1..) = master.read(&mut buffer) {
+                if is_closing.load(Ordering::Relaxed) {
                     return;
                 }
-                bytes.lock().expect("no reader panics").extend_from_slice(&buffer[..length]);
+                output.lock().expect("mutex poisoned").extend_from_slice(&buffer[..length]);
             }
         });
     }
 
-    /// Closes the terminal, as a person closes a window: its programs get a SIGHUP.
+    /// Hangs up the terminal, as closing its window would. The attached programs receive SIGHUP.
     pub fn close(mut self) {
-        self.closing.store(true, Ordering::Relaxed);
-        // Wakes the reader, which holds a copy of our end.
-        self.theirs.write_all(b"\n").expect("it is still open");
+        self.is_closing.store(true, Ordering::Relaxed);
+        // Wake the reader thread so that it drops its duplicate of the master.
+        self.slave.write_all(b"\n").expect("failed to write to the pty slave");
     }
 
-    /// The programs' end of the terminal, as a stream for a command.
-    pub fn stream(&self) -> Stdio {
-        OwnedFd::from(self.theirs.try_clone().expect("a file can be shared")).into()
+    /// Returns the slave end for use as a command's stdin, stdout or stderr.
+    pub fn slave_stdio(&self) -> Stdio {
+        OwnedFd::from(self.slave.try_clone().expect("failed to duplicate the pty slave")).into()
     }
 
-    /// Gives a command all three streams on this terminal, and a `TERM` whose features every terminal has.
-    pub fn seat<'c>(&self, command: &'c mut Command) -> &'c mut Command {
-        command.env("TERM", "xterm").stdin(self.stream()).stdout(self.stream()).stderr(self.stream())
+    /// Connects a command's stdin, stdout and stderr to this terminal, and sets `TERM=xterm`.
+    pub fn attach<'c>(&self, command: &'c mut Command) -> &'c mut Command {
+        command.env("TERM", "xterm").stdin(self.slave_stdio()).stdout(self.slave_stdio()).stderr(self.slave_stdio())
     }
 
-    /// Returns true if typed characters are shown.
-    pub fn echoes(&self) -> bool {
-        tcgetattr(&self.theirs).expect("it is a terminal").local_modes.contains(LocalModes::ECHO)
+    /// Returns `true` if the terminal echoes input.
+    pub fn is_echo_enabled(&self) -> bool {
+        tcgetattr(&self.slave).expect("tcgetattr failed").local_modes.contains(LocalModes::ECHO)
     }
 
-    /// Types these bytes.
-    pub fn type_bytes(&mut self, bytes: &[u8]) {
-        self.ours.write_all(bytes).expect("the terminal takes what is typed");
+    /// Sends `bytes` as keyboard input.
+    pub fn send_input(&mut self, bytes: &[u8]) {
+        self.master.write_all(bytes).expect("failed to write to the pty master");
     }
 
-    /// All text that programs have written so far.
-    pub fn received(&self) -> String {
-        String::from_utf8_lossy(&self.bytes.lock().expect("no reader panics")).into_owned()
+    /// Returns all output so far, including escape sequences.
+    pub fn raw_output(&self) -> String {
+        String::from_utf8_lossy(&self.output.lock().expect("mutex poisoned")).into_owned()
     }
 
-    /// Text that a person sees on the screen.
-    pub fn seen(&self) -> String {
-        show(&self.received())
+    /// Returns the text that is currently visible on the screen.
+    pub fn screen_text(&self) -> String {
+        render_screen(&self.raw_output())
     }
 }
 
-/// Text that a terminal shows after these bytes. Follows the cursor and erasing, and ignores colours.
-fn show(bytes: &str) -> String {
-    let mut screen = Screen { lines: vec![Vec::new()], row: 0, column: 0 };
-    let mut rest = bytes.chars().peekable();
-    while let Some(c) = rest.next() {
+/// Returns the text that a terminal would display for `output`. Interprets cursor movement and erase sequences, and
+/// ignores colors.
+fn render_screen(output: &str) -> String {
+    let mut screen = VirtualScreen { lines: vec![Vec::new()], row: 0, column: 0 };
+    let mut chars = output.chars().peekable();
+    while let Some(c) = chars.next() {
         match c {
             '\r' => screen.column = 0,
-            '\n' => screen.go_down(1),
-            '\x1b' if rest.next_if_eq(&'[').is_some() => {
+            '\n' => screen.move_down(1),
+            '\x1b' if chars.next_if_eq(&'[').is_some() => {
                 let mut parameters = String::new();
-                let mut last = rest.next();
-                while let Some(c) = last.filter(|c| !c.is_ascii_alphabetic()) {
+                let mut final_char = chars.next();
+                while let Some(c) = final_char.filter(|c| !c.is_ascii_alphabetic()) {
                     parameters.push(c);
-                    last = rest.next();
+                    final_char = chars.next();
                 }
-                screen.control(last.unwrap_or('m'), parameters.parse().unwrap_or(1));
+                screen.apply_escape_sequence(final_char.unwrap_or('m'), parameters.parse().unwrap_or(1));
             }
             c if c.is_control() => {}
-            c => screen.put(c),
+            c => screen.put_char(c),
         }
     }
     let lines: Vec<String> = screen.lines.iter().map(|line| line.iter().collect::<String>()).collect();
     lines.iter().map(|line| line.trim_end()).collect::<Vec<_>>().join("\n").trim_end().to_owned()
 }
 
-struct Screen {
+struct VirtualScreen {
     lines: Vec<Vec<char>>,
     row: usize,
     column: usize,
 }
 
-impl Screen {
-    fn put(&mut self, c: char) {
-        // A full line wraps only when the next character comes.
-        if self.column >= usize::from(SIZE.0) {
+impl VirtualScreen {
+    fn put_char(&mut self, c: char) {
+        // A full line wraps only when the next character is written.
+        if self.column >= usize::from(TERMINAL_SIZE.0) {
             self.column = 0;
-            self.go_down(1);
+            self.move_down(1);
         }
         let line = &mut self.lines[self.row];
         while line.len() <= self.column {
@@ -147,17 +148,17 @@ impl Screen {
         self.column += 1;
     }
 
-    fn go_down(&mut self, lines: usize) {
-        self.row += lines;
+    fn move_down(&mut self, rows: usize) {
+        self.row += rows;
         while self.lines.len() <= self.row {
             self.lines.push(Vec::new());
         }
     }
 
-    fn control(&mut self, command: char, number: usize) {
+    fn apply_escape_sequence(&mut self, command: char, count: usize) {
         match command {
-            'A' => self.row = self.row.saturating_sub(number),
-            'B' => self.go_down(number),
+            'A' => self.row = self.row.saturating_sub(count),
+            'B' => self.move_down(count),
             'K' => self.lines[self.row].clear(),
             'J' => self.lines.truncate(self.row + 1),
             _ => {}
@@ -167,12 +168,12 @@ impl Screen {
 
 #[cfg(test)]
 mod tests {
-    use super::show;
+    use super::render_screen;
 
     #[test]
-    fn what_was_erased_is_not_seen() {
-        assert_eq!(show("one\r\ntwo\r\x1b[2K\x1b[1A\r\x1b[2Kthree\r\n"), "three");
-        assert_eq!(show("\x1b[36mred\x1b[0m\r\nx\ry"), "red\ny");
-        assert_eq!(show(&"a".repeat(101)).lines().map(str::len).collect::<Vec<_>>(), [100, 1]);
+    fn render_screen_handles_erasing_colors_and_wrapping() {
+        assert_eq!(render_screen("one\r\ntwo\r\x1b[2K\x1b[1A\r\x1b[2Kthree\r\n"), "three");
+        assert_eq!(render_screen("\x1b[36mred\x1b[0m\r\nx\ry"), "red\ny");
+        assert_eq!(render_screen(&"a".repeat(101)).lines().map(str::len).collect::<Vec<_>>(), [100, 1]);
     }
 }

@@ -1,19 +1,21 @@
-//! Listing everything below a folder.
+//! Recursive directory listing.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Adds every file, folder, link and socket below `root`/`dir` to `found`, by its path without `root`. Links aren't
-/// followed, and files that vanish meanwhile are left out.
-pub(super) fn list(root: &Path, dir: &Path, found: &mut BTreeSet<PathBuf>) {
-    let below_root = dir.strip_prefix("/").unwrap_or(dir);
-    let Ok(entries) = fs::read_dir(root.join(below_root)) else { return };
+/// Recursively adds every entry under `dir` to `paths`, treating `root` as the file system root. The paths do not
+/// include `root`.
+///
+/// Symlinks are not followed, and entries that disappear during the walk are skipped.
+pub(super) fn collect_paths(root: &Path, dir: &Path, paths: &mut BTreeSet<PathBuf>) {
+    let relative_dir = dir.strip_prefix("/").unwrap_or(dir);
+    let Ok(entries) = fs::read_dir(root.join(relative_dir)) else { return };
     for entry in entries.flatten() {
         let path = dir.join(entry.file_name());
-        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            list(root, &path, found);
+        if entry.file_type().is_ok_and(|file_type| file_type.is_dir()) {
+            collect_paths(root, &path, paths);
         }
-        found.insert(path);
+        paths.insert(path);
     }
 }

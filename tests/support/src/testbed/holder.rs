@@ -1,75 +1,75 @@
-//! A script that holds namespaces for as long as a pipe from the test is open.
+//! A shell process that keeps a set of namespaces alive while the test holds a pipe to it.
 
-use super::environment::write;
 use super::tools;
+use super::user_dirs::write_file;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Stdio};
 
-/// The process that keeps the namespaces of the laptop or of one host alive.
+/// A script that keeps the namespaces of the client, a host or a sandbox alive.
 ///
-/// Its stdin is the lifeline: at its end, and so also when the test is killed, the script ends and takes everything in
-/// the namespaces with it.
-pub(crate) struct Holder {
+/// The script runs until its stdin is closed, which also happens if the test is killed. When it exits, all processes in
+/// its namespaces are killed.
+pub(crate) struct NamespaceHolder {
     child: Child,
-    lifeline: Option<ChildStdin>,
-    lines: BufReader<ChildStdout>,
-    log: PathBuf,
+    keepalive_pipe: Option<ChildStdin>,
+    stdout: BufReader<ChildStdout>,
+    log_path: PathBuf,
 }
 
-impl Holder {
-    /// Starts `script` in namespaces of its own; `dir` is for the script and what it says on stderr.
-    pub(crate) fn start(unshare: &[&str], script: &str, environment: &[(&str, String)], dir: &Path) -> Self {
-        let file = dir.join("start.sh");
-        let log = dir.join("start.log");
-        write(&file, script);
-        let stderr = File::create(&log).expect("the rig's folder can be written");
-        let mut child = tools::clean_command("unshare")
-            .args(unshare)
+impl NamespaceHolder {
+    /// Runs `script` under `unshare`. The script and a log of its stderr are written to `dir`.
+    pub(crate) fn spawn(unshare_args: &[&str], script: &str, env_vars: &[(&str, String)], dir: &Path) -> Self {
+        let script_path = dir.join("start.sh");
+        let log_path = dir.join("start.log");
+        write_file(&script_path, script);
+        let stderr = File::create(&log_path).expect("the testbed directory is writable");
+        let mut child = tools::isolated_command("unshare")
+            .args(unshare_args)
             .arg("sh")
-            .arg(file)
-            .envs(environment.iter().map(|(name, value)| (name, value)))
+            .arg(script_path)
+            .envs(env_vars.iter().map(|(name, value)| (name, value)))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(stderr)
             .spawn()
-            .expect("skipped() has run unshare before");
-        let lifeline = child.stdin.take();
-        let lines = BufReader::new(child.stdout.take().expect("stdout is piped"));
-        Self { child, lifeline, lines, log }
+            .expect("failed to spawn unshare");
+        let keepalive_pipe = child.stdin.take();
+        let stdout = BufReader::new(child.stdout.take().expect("stdout is piped"));
+        Self { child, keepalive_pipe, stdout, log_path }
     }
 
-    /// The pid of the program that was started: the script itself, unless unshare forks.
-    pub(crate) fn id(&self) -> u32 {
+    /// Returns the PID of the spawned process. This is the script's PID unless `unshare` forks.
+    pub(crate) fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// The script's next line.
-    pub(crate) fn next_line(&mut self) -> String {
+    /// Reads the next line of the script's stdout. Panics with the script's log if it has exited.
+    pub(crate) fn read_line(&mut self) -> String {
         let mut line = String::new();
-        let length = self.lines.read_line(&mut line).unwrap_or(0);
+        let length = self.stdout.read_line(&mut line).unwrap_or(0);
         if length == 0 {
-            panic!("cannot start a part of the rig: {}", fs::read_to_string(&self.log).unwrap_or_default());
+            panic!("the namespace setup script failed: {}", fs::read_to_string(&self.log_path).unwrap_or_default());
         }
         line.trim_end().to_owned()
     }
 
-    /// Waits until the script has set everything up.
-    pub(crate) fn wait_ready(&mut self) {
-        let line = self.next_line();
-        assert_eq!(line, "ready", "the script says when it is ready");
+    /// Waits until the script reports that setup is complete.
+    pub(crate) fn wait_until_ready(&mut self) {
+        let line = self.read_line();
+        assert_eq!(line, "ready", "unexpected output from the setup script");
     }
 
-    /// Closes the lifeline, without waiting for the processes that end with it.
-    pub(crate) fn hang_up(&mut self) {
-        self.lifeline = None;
+    /// Closes the script's stdin, without waiting for any process to exit.
+    pub(crate) fn request_shutdown(&mut self) {
+        self.keepalive_pipe = None;
     }
 }
 
-impl Drop for Holder {
+impl Drop for NamespaceHolder {
     fn drop(&mut self) {
-        self.hang_up();
+        self.request_shutdown();
         let _ = self.child.wait();
     }
 }

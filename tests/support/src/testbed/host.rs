@@ -1,11 +1,11 @@
-//! One host: a machine of its own as far as ssh can tell, and ways to look at it from outside.
+//! A simulated SSH host: its boot sequence, and methods to inspect it without going through ssh.
 
-use super::environment::write;
-use super::holder::Holder;
-use super::laptop::Laptop;
-use super::processes::{self, Process};
-use super::snapshot::Inventory;
-use super::spec::{Home, HostSpec};
+use super::client::ClientMachine;
+use super::holder::NamespaceHolder;
+use super::processes::{self, ProcessInfo};
+use super::snapshot::MachineInventory;
+use super::spec::{HomeKind, HostSpec};
+use super::user_dirs::write_file;
 use super::{etc, files, network, tools};
 use std::collections::BTreeSet;
 use std::fs;
@@ -14,233 +14,249 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Size of a home that is to be full, in KiB.
-const FULL_KIB: u32 = 64;
+/// Size of the file system that backs a [`HomeKind::Full`] home directory.
+const FULL_HOME_KIB: u32 = 64;
 
-/// Folders in which a host's leftovers would be, besides its home.
+/// Directories that are checked for leftover files, in addition to the home directory.
 const WATCHED_DIRS: [&str; 5] = ["/root", "/tmp", "/var/tmp", "/run", "/dev/shm"];
 
-/// A host of a rig. Its faults are in [`faults`](super::faults).
-pub struct Host {
+/// A host in a testbed. The methods that inject faults are in [`faults`](super::faults).
+pub struct TestHost {
     spec: HostSpec,
-    place: usize,
+    node_index: usize,
     dir: PathBuf,
     home_dir: PathBuf,
-    pub(super) laptop: Arc<Laptop>,
-    power: Mutex<Power>,
+    pub(super) client: Arc<ClientMachine>,
+    power: Mutex<PowerState>,
 }
 
-/// Power of a host: the number of times that it was started, and its processes while it runs.
-struct Power {
-    boots: u32,
-    running: Option<Running>,
+/// Whether a host is running, and how many times it has booted.
+struct PowerState {
+    boot_count: u32,
+    instance: Option<BootedHost>,
 }
 
-struct Running {
-    holder: Holder,
-    /// Pid of the host's process 1, in the machine's pid namespace.
-    init: u32,
+struct BootedHost {
+    holder: NamespaceHolder,
+    /// The PID of the host's init process, as seen from the test's PID namespace.
+    init_pid: u32,
 }
 
-impl Host {
-    /// A host that isn't running, whose files in /etc have been written to `dir`.
-    pub(super) fn new(spec: HostSpec, place: usize, hosts: usize, dir: PathBuf, laptop: Arc<Laptop>) -> Self {
+impl TestHost {
+    /// Creates a host without booting it. Its `/etc` files must already exist in `dir`.
+    pub(super) fn new(
+        spec: HostSpec,
+        node_index: usize,
+        host_count: usize,
+        dir: PathBuf,
+        client: Arc<ClientMachine>,
+    ) -> Self {
         let home_dir = match spec.home {
-            Home::Shared => dir.with_file_name("shared-home"),
+            HomeKind::Shared => dir.with_file_name("shared-home"),
             _ => dir.join("home"),
         };
-        etc::write_home(&home_dir, &spec);
-        write(&dir.join("network"), &network::host_batch(place, hosts));
-        Self { spec, place, dir, home_dir, laptop, power: Mutex::new(Power { boots: 0, running: None }) }
+        etc::create_home(&home_dir, &spec);
+        write_file(&dir.join("network"), &network::host_ip_commands(node_index, host_count));
+        Self {
+            spec,
+            node_index,
+            dir,
+            home_dir,
+            client,
+            power: Mutex::new(PowerState { boot_count: 0, instance: None }),
+        }
     }
 
-    /// The host's name, for ssh and for itself.
+    /// Returns the host's name, which is both its ssh alias and its hostname.
     pub fn name(&self) -> &str {
         &self.spec.name
     }
 
-    /// The host's address.
+    /// Returns the host's IP address.
     pub fn address(&self) -> Ipv4Addr {
-        network::address(self.place)
+        network::address(self.node_index)
     }
 
-    /// The worker's home, as the host sees it.
+    /// Returns the home directory of the `worker` account, as a path on the host.
     pub fn home(&self) -> PathBuf {
-        Path::new("/home").join(etc::WORKER)
+        Path::new("/home").join(etc::WORKER_USER)
     }
 
-    /// The directory that is mounted as the worker's home, as tests see it. A full or small home is only a copy of it.
+    /// Returns the directory on the test machine that is mounted as the home directory. For [`HomeKind::Full`] and
+    /// [`HomeKind::Small`], the host gets a copy instead.
     pub fn home_source(&self) -> &Path {
         &self.home_dir
     }
 
-    /// True if the host is switched on.
+    /// Returns `true` if the host is powered on.
     pub fn is_up(&self) -> bool {
-        self.power().running.is_some()
+        self.lock_power().instance.is_some()
     }
 
-    /// The folder that is the host's /etc/ssh, as tests see it.
-    pub fn etc_ssh(&self) -> PathBuf {
+    /// Returns the directory on the test machine that is mounted as the host's `/etc/ssh`.
+    pub fn etc_ssh_dir(&self) -> PathBuf {
         self.dir.join("ssh")
     }
 
-    /// Text of sshd's log.
+    /// Returns the contents of sshd's log.
     pub fn sshd_log(&self) -> String {
-        fs::read_to_string(self.etc_ssh().join("sshd.log")).unwrap_or_default()
+        fs::read_to_string(self.etc_ssh_dir().join("sshd.log")).unwrap_or_default()
     }
 
-    /// Runs a line of sh on the host as root, without ssh.
-    pub fn exec(&self, line: &str) -> Output {
-        self.enter(&["sh", "-c", line]).output().expect("skipped() has found nsenter")
+    /// Runs a shell script on the host as root, bypassing ssh.
+    pub fn exec(&self, script: &str) -> Output {
+        self.nsenter_command(&["sh", "-c", script]).output().expect("failed to run nsenter")
     }
 
-    /// Runs a line of sh on the host as the worker, in the home, without ssh.
-    pub fn exec_as_worker(&self, line: &str) -> Output {
-        let user = format!("--reuid={}", etc::WORKER);
-        let group = format!("--regid={}", etc::WORKER);
-        let mut command = self.enter(&["setpriv", &user, &group, "--init-groups", "sh", "-c"]);
-        command.env("HOME", self.home()).arg(format!("cd && {line}"));
-        command.output().expect("skipped() has found nsenter")
+    /// Runs a shell script on the host as the `worker` account, in its home directory, bypassing ssh.
+    pub fn exec_as_worker(&self, script: &str) -> Output {
+        let user = format!("--reuid={}", etc::WORKER_USER);
+        let group = format!("--regid={}", etc::WORKER_USER);
+        let mut command = self.nsenter_command(&["setpriv", &user, &group, "--init-groups", "sh", "-c"]);
+        command.env("HOME", self.home()).arg(format!("cd && {script}"));
+        command.output().expect("failed to run nsenter")
     }
 
-    /// The processes on the host, without its process 1 and its sshd. Empty if the host is switched off.
-    pub fn processes(&self) -> Vec<Process> {
+    /// Returns the host's processes, except init and sshd. The result is empty if the host is powered off.
+    pub fn processes(&self) -> Vec<ProcessInfo> {
         let Some(root) = self.root() else { return Vec::new() };
-        let foreign = |dir: &Path| !dir.ends_with("1") && !is_sshd(dir);
-        processes::read(&root.join("proc"), foreign)
+        let is_included = |proc_dir: &Path| !proc_dir.ends_with("1") && !is_sshd(proc_dir);
+        processes::list(&root.join("proc"), is_included)
     }
 
-    /// All paths in /root, /tmp, /var/tmp, /run, /dev/shm and the home, without those of sshd itself. Empty if the host
-    /// is switched off.
+    /// Returns all paths under `/root`, `/tmp`, `/var/tmp`, `/run`, `/dev/shm` and the home directory, except sshd's
+    /// own files. The result is empty if the host is powered off.
     pub fn files(&self) -> BTreeSet<PathBuf> {
-        let mut found = BTreeSet::new();
-        let Some(root) = self.root() else { return found };
+        let mut paths = BTreeSet::new();
+        let Some(root) = self.root() else { return paths };
         for dir in WATCHED_DIRS.into_iter().map(PathBuf::from).chain([self.home()]) {
-            files::list(&root, &dir, &mut found);
+            files::collect_paths(&root, &dir, &mut paths);
         }
-        found.retain(|path| !path.starts_with("/run/sshd") && path != Path::new("/run/sshd.pid"));
-        found
+        paths.retain(|path| !path.starts_with("/run/sshd") && path != Path::new("/run/sshd.pid"));
+        paths
     }
 
-    /// The addresses on which something listens, sshd included, as the kernel writes them: `tcp 0101D50A:0016` is port
-    /// 22 of 10.213.1.1.
+    /// Returns the addresses of all listening sockets, including sshd's, in `/proc/net` format. For example,
+    /// `tcp 0101D50A:0016` is 10.213.1.1:22.
     pub fn listeners(&self) -> BTreeSet<String> {
-        let running = self.power().running.as_ref().map(|running| running.init);
-        running.map(|init| processes::read_listeners(&PathBuf::from(format!("/proc/{init}")))).unwrap_or_default()
+        let init_pid = self.lock_power().instance.as_ref().map(|instance| instance.init_pid);
+        init_pid.map(|pid| processes::read_listeners(&PathBuf::from(format!("/proc/{pid}")))).unwrap_or_default()
     }
 
-    pub(super) fn inventory(&self) -> Inventory {
-        Inventory { processes: self.processes(), files: self.files(), listeners: self.listeners() }
+    pub(super) fn inventory(&self) -> MachineInventory {
+        MachineInventory { processes: self.processes(), files: self.files(), listeners: self.listeners() }
     }
 
-    /// True if the host starts together with its rig.
+    /// Returns `true` if the host boots when the testbed starts.
     pub(super) fn is_powered_at_start(&self) -> bool {
-        self.spec.powered
+        self.spec.starts_powered
     }
 
-    /// Begins to start the host; [`Self::finish_boot`] waits for the rest.
-    pub(super) fn begin_boot(&self) {
-        let mut power = self.power();
-        if power.running.is_some() {
+    /// Starts booting the host. Call [`Self::finish_boot`] to wait for the boot to complete.
+    pub(super) fn start_boot(&self) {
+        let mut power = self.lock_power();
+        if power.instance.is_some() {
             return;
         }
-        power.boots += 1;
-        let environment = self.boot_environment(power.boots);
-        let unshare = ["-m", "-u", "-i", "-n", "-p", "-f", "--kill-child"];
-        let holder = Holder::start(&unshare, include_str!("host.sh"), &environment, &self.dir);
-        power.running = Some(Running { holder, init: 0 });
+        power.boot_count += 1;
+        let env_vars = self.boot_env_vars(power.boot_count);
+        let unshare_args = ["-m", "-u", "-i", "-n", "-p", "-f", "--kill-child"];
+        let holder = NamespaceHolder::spawn(&unshare_args, include_str!("host.sh"), &env_vars, &self.dir);
+        power.instance = Some(BootedHost { holder, init_pid: 0 });
     }
 
-    /// Waits until the host is up, its sshd included.
+    /// Waits until the host has booted and its sshd, if enabled, is listening.
     pub(super) fn finish_boot(&self) {
-        let mut power = self.power();
-        let Some(running) = &mut power.running else { return };
-        running.init = running.holder.next_line().parse().expect("the script's first line is its pid");
-        running.holder.wait_ready();
+        let mut power = self.lock_power();
+        let Some(instance) = &mut power.instance else { return };
+        instance.init_pid = instance.holder.read_line().parse().expect("the script's first line is its pid");
+        instance.holder.wait_until_ready();
         drop(power);
-        if self.spec.sshd {
+        if self.spec.starts_sshd {
             self.wait_for_sshd();
         }
     }
 
-    /// Lets the host end, without waiting for it.
-    pub(super) fn hang_up(&self) {
-        if let Some(running) = &mut self.power().running {
-            running.holder.hang_up();
+    /// Starts shutting down the host, without waiting.
+    pub(super) fn request_shutdown(&self) {
+        if let Some(instance) = &mut self.lock_power().instance {
+            instance.holder.request_shutdown();
         }
     }
 
-    /// Ends every process of the host at once.
-    pub(super) fn end(&self) {
-        self.power().running = None;
+    /// Kills all of the host's processes at once, and waits for the shutdown.
+    pub(super) fn shut_down(&self) {
+        self.lock_power().instance = None;
     }
 
-    /// Name of the laptop's end of this host's cable. Each start has a new name, because the kernel takes its time to
-    /// remove the last cable.
-    pub(super) fn port(&self) -> String {
-        port_name(self.place, self.power().boots)
+    /// Returns the name of the client-side end of this host's veth pair.
+    ///
+    /// The name changes on each boot, because the kernel removes the previous pair asynchronously.
+    pub(super) fn bridge_port(&self) -> String {
+        port_name(self.node_index, self.lock_power().boot_count)
     }
 
-    /// The host's own folder in the rig.
+    /// Returns the host's subdirectory of the testbed directory.
     pub(super) fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// The host's root folder as seen from the machine, when it is switched on.
+    /// Returns a path through which the test can access the host's root directory, or `None` if the host is powered
+    /// off.
     pub(super) fn root(&self) -> Option<PathBuf> {
-        let power = self.power();
-        power.running.as_ref().map(|running| PathBuf::from(format!("/proc/{}/root", running.init)))
+        let power = self.lock_power();
+        power.instance.as_ref().map(|instance| PathBuf::from(format!("/proc/{}/root", instance.init_pid)))
     }
 
-    fn enter(&self, command: &[&str]) -> Command {
-        let init = self.power().running.as_ref().map(|running| running.init);
-        let init = init.unwrap_or_else(|| panic!("{} is switched off", self.name()));
-        let mut enter = tools::clean_command("nsenter");
-        enter.args(["-t", &init.to_string(), "-m", "-u", "-i", "-n", "-p", "--"]).args(command);
-        enter.env("HOME", "/root");
-        enter
+    fn nsenter_command(&self, args: &[&str]) -> Command {
+        let init_pid = self.lock_power().instance.as_ref().map(|instance| instance.init_pid);
+        let init_pid = init_pid.unwrap_or_else(|| panic!("{} is powered off", self.name()));
+        let mut nsenter = tools::isolated_command("nsenter");
+        nsenter.args(["-t", &init_pid.to_string(), "-m", "-u", "-i", "-n", "-p", "--"]).args(args);
+        nsenter.env("HOME", "/root");
+        nsenter
     }
 
-    fn boot_environment(&self, boots: u32) -> Vec<(&'static str, String)> {
-        let yes_or_no = |yes: bool| if yes { "yes" } else { "no" }.to_owned();
-        let (kib, flags) = match self.spec.home {
-            Home::Own | Home::Shared => (String::new(), ""),
-            Home::NoExec => (String::new(), "noexec"),
-            Home::ReadOnly => (String::new(), "ro"),
-            Home::Full => (FULL_KIB.to_string(), ""),
-            Home::Small { kib } => (kib.to_string(), ""),
+    fn boot_env_vars(&self, boot_count: u32) -> Vec<(&'static str, String)> {
+        let yes_or_no = |flag: bool| if flag { "yes" } else { "no" }.to_owned();
+        let (home_kib, mount_flags) = match self.spec.home {
+            HomeKind::Private | HomeKind::Shared => (String::new(), ""),
+            HomeKind::NoExec => (String::new(), "noexec"),
+            HomeKind::ReadOnly => (String::new(), "ro"),
+            HomeKind::Full => (FULL_HOME_KIB.to_string(), ""),
+            HomeKind::Small { kib } => (kib.to_string(), ""),
         };
-        let sshd = tools::find("sshd").expect("skipped() has found it");
+        let sshd = tools::find_program("sshd").expect("checked by should_skip()");
         vec![
             ("HOST", self.spec.name.clone()),
             ("HOST_DIR", self.dir.display().to_string()),
             ("HOME_DIR", self.home_dir.display().to_string()),
-            ("WORKER", etc::WORKER.to_owned()),
-            ("MAC", network::mac(self.place)),
-            ("PORT", port_name(self.place, boots)),
-            ("LAPTOP_NET", self.laptop.network_file()),
-            ("HOME_KIB", kib),
-            ("HOME_FILLED", yes_or_no(self.spec.home == Home::Full)),
-            ("HOME_FLAGS", flags.to_owned()),
+            ("WORKER", etc::WORKER_USER.to_owned()),
+            ("MAC", network::mac_address(self.node_index)),
+            ("PORT", port_name(self.node_index, boot_count)),
+            ("LAPTOP_NET", self.client.net_namespace_path()),
+            ("HOME_KIB", home_kib),
+            ("HOME_FILLED", yes_or_no(self.spec.home == HomeKind::Full)),
+            ("HOME_FLAGS", mount_flags.to_owned()),
             ("SHARED_FLAGS", if self.spec.noexec_everywhere { ",noexec" } else { "" }.to_owned()),
-            ("START_SSHD", yes_or_no(self.spec.sshd)),
-            ("ROOT", self.spec.root.as_ref().map(|root| root.display().to_string()).unwrap_or_default()),
+            ("START_SSHD", yes_or_no(self.spec.starts_sshd)),
+            ("ROOT", self.spec.chroot_dir.as_ref().map(|root| root.display().to_string()).unwrap_or_default()),
             ("SSHD", sshd.display().to_string()),
         ]
     }
 
-    fn power(&self) -> MutexGuard<'_, Power> {
+    fn lock_power(&self) -> MutexGuard<'_, PowerState> {
         self.power.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn port_name(place: usize, boots: u32) -> String {
-    format!("h{place}b{boots}")
+fn port_name(node_index: usize, boot_count: u32) -> String {
+    format!("h{node_index}b{boot_count}")
 }
 
-/// True if a process is sshd: its listener, or one of its sessions. Looks at the executable, because any process can
-/// take sshd's name.
-pub(super) fn is_sshd(dir: &Path) -> bool {
-    let program = fs::read_link(dir.join("exe")).unwrap_or_default();
-    program.file_name().is_some_and(|name| name.to_string_lossy().starts_with("sshd"))
+/// Returns `true` if the process is an sshd listener or session. Checks the executable, because any process can set its
+/// name to `sshd`.
+pub(super) fn is_sshd(proc_dir: &Path) -> bool {
+    let executable = fs::read_link(proc_dir.join("exe")).unwrap_or_default();
+    executable.file_name().is_some_and(|name| name.to_string_lossy().starts_with("sshd"))
 }

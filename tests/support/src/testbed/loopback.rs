@@ -1,17 +1,19 @@
-//! The light tier: an sshd on a loopback port, run by the user who runs the tests. It needs no namespaces and no root.
+//! A lightweight alternative to the full testbed: an sshd on a loopback port that needs neither namespaces nor root.
 //!
-//! Its one account is the user's own, with the user's own login shell, but what logs in sees a home (`$HOME`, `$TMPDIR`,
-//! `$XDG_*`) of the rig. On the client's side an `ssh` that comes first in PATH reads the rig's configuration, because
-//! without a mount namespace nothing can tell the real one that its user lives elsewhere.
+//! The sshd runs as the current user and accepts logins only for that account, with its real login shell. Sessions get
+//! a temporary `$HOME`, `$TMPDIR` and `$XDG_*` directories.
+//!
+//! Without a mount namespace, ssh cannot be given a different home directory. The client therefore uses an `ssh`
+//! wrapper, first on `PATH`, that passes the test's configuration file.
 
-use super::environment::{Person, write};
-use super::folder::RigFolder;
-use super::processes::{self, Process};
-use super::snapshot::{Inventory, Observable};
-use super::wait::holds_within;
+use super::processes::{self, ProcessInfo};
+use super::snapshot::{InventorySource, MachineInventory};
+use super::temp_dir::TestbedDir;
+use super::user_dirs::{UserDirs, write_file};
+use super::wait::poll_until;
 use super::{Signal, files, tools};
 use crate::program;
-use crate::test_env::PATIENCE;
+use crate::test_env::WAIT_TIMEOUT;
 use std::collections::{BTreeMap, BTreeSet};
 use std::env;
 use std::ffi::OsStr;
@@ -21,14 +23,14 @@ use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, Stdio};
 
-/// The name by which the client knows the host.
+/// The ssh alias of the loopback host.
 pub const LOOPBACK_HOST: &str = "loopback";
 
-/// Number of tries to start sshd. Another program may take a free port before sshd has it.
-const ATTEMPTS: u32 = 5;
+/// Starting sshd is retried because another process may claim the chosen port before sshd binds it.
+const MAX_START_ATTEMPTS: u32 = 5;
 
-/// Script that starts sshd, and ends it when the pipe on stdin closes, even if the test is killed.
-const SCRIPT: &str = r#"
+/// Shell script that starts sshd and kills it when stdin closes, which also happens if the test is killed.
+const SSHD_SCRIPT: &str = r#"
 "$SSHD" -D -f "$RIG_DIR/sshd_config" -E "$RIG_DIR/sshd.log" </dev/null >/dev/null 2>&1 &
 sshd=$!
 echo $sshd
@@ -39,152 +41,153 @@ wait
 [ -e "$RIG_DIR/keep" ] || rm -rf -- "$RIG_DIR"
 "#;
 
-/// An sshd on a loopback port, and a client that knows it as [`LOOPBACK_HOST`].
+/// An sshd on a loopback port, with a client configuration that names it [`LOOPBACK_HOST`].
 pub struct LoopbackSshd {
-    folder: RigFolder,
-    client: Person,
-    host: Person,
+    dir: TestbedDir,
+    client_dirs: UserDirs,
+    host_dirs: UserDirs,
     port: u16,
     holder: Child,
-    lifeline: Option<ChildStdin>,
-    sshd: u32,
+    keepalive_pipe: Option<ChildStdin>,
+    sshd_pid: u32,
 }
 
 impl LoopbackSshd {
-    /// True if there is no sshd here. A loud line says so, and the test is to return.
+    /// Returns `true` if OpenSSH is not installed. In that case, the test is reported as skipped and must return early.
     #[must_use]
-    pub fn skipped() -> bool {
+    pub fn should_skip() -> bool {
         !titan_prerequisites::has_programs(&["sshd", "ssh", "ssh-keygen"])
     }
 
-    /// Starts an sshd, and waits until it answers.
+    /// Starts an sshd and waits until it accepts connections.
     pub fn start() -> Self {
         let mut log = String::new();
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_START_ATTEMPTS {
             let sshd = Self::spawn();
-            if holds_within(PATIENCE, || sshd.answers() || !sshd.runs()) && sshd.answers() {
+            if poll_until(WAIT_TIMEOUT, || sshd.is_responding() || !sshd.is_running()) && sshd.is_responding() {
                 return sshd;
             }
-            log = fs::read_to_string(sshd.folder.join("sshd.log")).unwrap_or_default();
+            log = fs::read_to_string(sshd.dir.join("sshd.log")).unwrap_or_default();
         }
-        panic!("sshd doesn't start on a loopback port: {log}");
+        panic!("failed to start sshd on a loopback port: {log}");
     }
 
-    /// The port on 127.0.0.1.
+    /// Returns the port on which sshd listens at 127.0.0.1.
     pub fn port(&self) -> u16 {
         self.port
     }
 
-    /// The folder that holds all files of this rig.
+    /// Returns the directory that contains all client and server files.
     pub fn dir(&self) -> &Path {
-        &self.folder
+        &self.dir
     }
 
-    /// The client's configuration, for `ssh -F`.
-    pub fn ssh_config(&self) -> PathBuf {
-        self.client.ssh_dir().join("config")
+    /// Returns the path of the client's ssh configuration, for `ssh -F`.
+    pub fn ssh_config_path(&self) -> PathBuf {
+        self.client_dirs.ssh_dir().join("config")
     }
 
-    /// The folders of the person who uses the client.
-    pub fn client(&self) -> &Person {
-        &self.client
+    /// Returns the user's directories on the client side.
+    pub fn client_dirs(&self) -> &UserDirs {
+        &self.client_dirs
     }
 
-    /// The folders of the person who logs in.
-    pub fn host(&self) -> &Person {
-        &self.host
+    /// Returns the user's directories inside ssh sessions.
+    pub fn host_dirs(&self) -> &UserDirs {
+        &self.host_dirs
     }
 
-    /// A command with the client's environment. The first ssh in its PATH knows [`LOOPBACK_HOST`].
+    /// Returns a command with the client's environment, in which `ssh` can connect to [`LOOPBACK_HOST`].
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new(program);
-        self.client.dress(&mut command);
+        self.client_dirs.apply_env(&mut command);
         let path = env::var_os("PATH").unwrap_or_default();
-        let dirs = [self.folder.join("bin")].into_iter().chain(env::split_paths(&path));
-        command.env("PATH", env::join_paths(dirs).expect("PATH has been split at its colons"));
+        let dirs = [self.dir.join("bin")].into_iter().chain(env::split_paths(&path));
+        command.env("PATH", env::join_paths(dirs).expect("PATH entries contain no colons"));
         command
     }
 
-    /// The processes that have a folder of the rig in their environment: those that logged in, those that
-    /// [`command`](Self::command) started, and those that these have left behind. sshd's own processes aren't among
-    /// them.
-    pub fn processes(&self) -> Vec<Process> {
-        let folder = format!("{}/", self.folder.display());
-        let of_rig = |dir: &Path| {
-            let environment = fs::read(dir.join("environ")).unwrap_or_default();
-            String::from_utf8_lossy(&environment).contains(&folder)
+    /// Returns the processes whose environment refers to [`dir`](Self::dir): ssh sessions, processes started by
+    /// [`command`](Self::command), and their descendants. sshd's own processes are not included.
+    pub fn processes(&self) -> Vec<ProcessInfo> {
+        let dir_prefix = format!("{}/", self.dir.display());
+        let is_in_testbed = |proc_dir: &Path| {
+            let environ = fs::read(proc_dir.join("environ")).unwrap_or_default();
+            String::from_utf8_lossy(&environ).contains(&dir_prefix)
         };
-        processes::read(Path::new("/proc"), of_rig)
+        processes::list(Path::new("/proc"), is_in_testbed)
     }
 
     fn spawn() -> Self {
         if rustix::process::geteuid().is_root() {
-            // An sshd run by root insists on this folder, which its service makes.
+            // When run as root, sshd requires this directory. Normally its system service creates it.
             let _ = fs::create_dir_all("/run/sshd");
         }
-        let folder = RigFolder::create();
-        let client = Person::create(folder.join("client"));
-        let host = Person::create(folder.join("host"));
+        let dir = TestbedDir::create();
+        let client_dirs = UserDirs::create(dir.join("client"));
+        let host_dirs = UserDirs::create(dir.join("host"));
         let port = free_port();
-        write_files(&folder, &client, &host, port);
+        write_files(&dir, &client_dirs, &host_dirs, port);
 
-        let mut holder = tools::clean_command("sh")
-            .args(["-c", SCRIPT])
-            .env("RIG_DIR", folder.as_os_str())
-            .env("SSHD", tools::find("sshd").expect("tests ask skipped() first"))
+        let mut holder = tools::isolated_command("sh")
+            .args(["-c", SSHD_SCRIPT])
+            .env("RIG_DIR", dir.as_os_str())
+            .env("SSHD", tools::find_program("sshd").expect("checked by should_skip()"))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
-            .expect("every system has sh");
-        let lifeline = holder.stdin.take();
-        let sshd = read_pid(&mut holder);
-        Self { folder, client, host, port, holder, lifeline, sshd }
+            .expect("failed to spawn sh");
+        let keepalive_pipe = holder.stdin.take();
+        let sshd_pid = read_pid(&mut holder);
+        Self { dir, client_dirs, host_dirs, port, holder, keepalive_pipe, sshd_pid }
     }
 
-    fn runs(&self) -> bool {
-        processes::children_of(self.holder.id()).iter().any(|process| process.pid == self.sshd)
+    fn is_running(&self) -> bool {
+        processes::children_of(self.holder.id()).iter().any(|process| process.pid == self.sshd_pid)
     }
 
-    fn answers(&self) -> bool {
+    fn is_responding(&self) -> bool {
         let Ok(mut stream) = TcpStream::connect((Ipv4Addr::LOCALHOST, self.port)) else { return false };
         let mut banner = [0; 4];
-        stream.set_read_timeout(Some(PATIENCE)).is_ok() && stream.read_exact(&mut banner).is_ok() && &banner == b"SSH-"
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).is_ok()
+            && stream.read_exact(&mut banner).is_ok()
+            && &banner == b"SSH-"
     }
 }
 
-impl Observable for LoopbackSshd {
-    fn inventories(&self) -> BTreeMap<String, Inventory> {
+impl InventorySource for LoopbackSshd {
+    fn inventories(&self) -> BTreeMap<String, MachineInventory> {
         let mut files = BTreeSet::new();
-        for dir in [&self.client, &self.host].into_iter().flat_map(Person::watched_dirs) {
-            files::list(Path::new("/"), &dir, &mut files);
+        for dir in [&self.client_dirs, &self.host_dirs].into_iter().flat_map(UserDirs::watched_dirs) {
+            files::collect_paths(Path::new("/"), &dir, &mut files);
         }
-        // The machine's other listeners don't belong to the rig.
-        let inventory = Inventory { processes: self.processes(), files, listeners: BTreeSet::new() };
+        // The network namespace is shared with the rest of the machine, so listeners cannot be attributed to this test.
+        let inventory = MachineInventory { processes: self.processes(), files, listeners: BTreeSet::new() };
         BTreeMap::from([(LOOPBACK_HOST.to_owned(), inventory)])
     }
 }
 
 impl Drop for LoopbackSshd {
     fn drop(&mut self) {
-        self.folder.keep_if_failed();
-        // Sessions outlive their listener, so they are ended while it still is their parent.
-        holds_within(PATIENCE, || {
-            let sessions = if self.runs() { processes::descendants_of(self.sshd) } else { Vec::new() };
-            let others = self.processes();
-            sessions.iter().chain(&others).for_each(|process| processes::signal(process, Signal::KILL));
-            sessions.is_empty() && others.is_empty()
+        self.dir.preserve_on_failure();
+        // Sessions would outlive the listener. Kill them first, while they can still be found as its descendants.
+        poll_until(WAIT_TIMEOUT, || {
+            let sessions = if self.is_running() { processes::descendants_of(self.sshd_pid) } else { Vec::new() };
+            let other_processes = self.processes();
+            sessions.iter().chain(&other_processes).for_each(|process| processes::send_signal(process, Signal::KILL));
+            sessions.is_empty() && other_processes.is_empty()
         });
-        self.lifeline = None;
+        self.keepalive_pipe = None;
         let _ = self.holder.wait();
     }
 }
 
 fn free_port() -> u16 {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("loopback has free ports");
-    listener.local_addr().expect("it is bound").port()
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("failed to bind a loopback port");
+    listener.local_addr().expect("the socket is bound").port()
 }
 
-/// Reads sshd's pid, which is the script's first line.
+/// Reads sshd's PID from the script's stdout.
 fn read_pid(holder: &mut Child) -> u32 {
     let mut stdout = holder.stdout.take().expect("stdout is piped");
     let mut text = String::new();
@@ -192,33 +195,34 @@ fn read_pid(holder: &mut Child) -> u32 {
     text.trim().parse().expect("the script's first line is a pid")
 }
 
-fn write_files(dir: &Path, client: &Person, host: &Person, port: u16) {
-    let host_key = tools::make_key(&dir.join("host_key"));
-    let client_key = tools::make_key(&client.ssh_dir().join("id_ed25519"));
-    write(&dir.join("authorized_keys"), &format!("{client_key}\n"));
-    write(&client.ssh_dir().join("known_hosts"), &format!("[127.0.0.1]:{port} {host_key}\n"));
-    write(&client.ssh_dir().join("config"), &client_config(client, port));
-    write(&dir.join("sshd_config"), &sshd_config(dir, host, port));
+fn write_files(dir: &Path, client: &UserDirs, host: &UserDirs, port: u16) {
+    let host_key = tools::generate_ssh_key(&dir.join("host_key"));
+    let client_key = tools::generate_ssh_key(&client.ssh_dir().join("id_ed25519"));
+    write_file(&dir.join("authorized_keys"), &format!("{client_key}\n"));
+    write_file(&client.ssh_dir().join("known_hosts"), &format!("[127.0.0.1]:{port} {host_key}\n"));
+    write_file(&client.ssh_dir().join("config"), &client_config(client, port));
+    write_file(&dir.join("sshd_config"), &sshd_config(dir, host, port));
 
-    let bin = dir.join("bin");
-    fs::create_dir_all(&bin).expect("the rig's folder can be written");
-    let ssh = tools::find("ssh").expect("tests ask skipped() first");
+    let bin_dir = dir.join("bin");
+    fs::create_dir_all(&bin_dir).expect("the testbed directory is writable");
+    let ssh = tools::find_program("ssh").expect("checked by should_skip()");
     let config = client.ssh_dir().join("config");
     let wrapper = format!("#!/bin/sh\nexec {} -F {} \"$@\"\n", ssh.display(), config.display());
-    program::write(&bin.join("ssh"), wrapper.as_bytes());
+    program::write_executable(&bin_dir.join("ssh"), wrapper.as_bytes());
 }
 
-fn client_config(client: &Person, port: u16) -> String {
-    let ssh = client.ssh_dir().display().to_string();
+fn client_config(client: &UserDirs, port: u16) -> String {
+    let ssh_dir = client.ssh_dir().display().to_string();
     format!(
         "Host {LOOPBACK_HOST}\n    HostName 127.0.0.1\n    Port {port}\n\
-         Host *\n    IdentityFile {ssh}/id_ed25519\n    IdentitiesOnly yes\n    \
-         UserKnownHostsFile {ssh}/known_hosts\n    StrictHostKeyChecking yes\n"
+         Host *\n    IdentityFile {ssh_dir}/id_ed25519\n    IdentitiesOnly yes\n    \
+         UserKnownHostsFile {ssh_dir}/known_hosts\n    StrictHostKeyChecking yes\n"
     )
 }
 
-fn sshd_config(dir: &Path, host: &Person, port: u16) -> String {
-    let home: Vec<String> = host.variables().iter().map(|(name, path)| format!("{name}={}", path.display())).collect();
+fn sshd_config(dir: &Path, host: &UserDirs, port: u16) -> String {
+    let env_assignments: Vec<String> =
+        host.env_vars().iter().map(|(name, path)| format!("{name}={}", path.display())).collect();
     format!(
         "ListenAddress 127.0.0.1:{port}\n\
          HostKey {dir}/host_key\n\
@@ -233,7 +237,7 @@ fn sshd_config(dir: &Path, host: &Person, port: u16) -> String {
          PrintLastLog no\n\
          SetEnv {}\n\
          Subsystem sftp internal-sftp\n",
-        home.join(" "),
+        env_assignments.join(" "),
         dir = dir.display(),
     )
 }

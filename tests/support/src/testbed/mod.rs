@@ -1,182 +1,189 @@
-//! A rig: several hosts and a laptop on one machine, joined by a network that can be broken.
+//! A simulated network of SSH hosts and one client machine, with fault injection.
 //!
-//! Each host has net, mount, uts, ipc and pid namespaces of its own, with a real sshd, a home and an empty /tmp. Programs under test run
-//! on the laptop, which has a network and a home of its own. Nothing touches the machine's own network, and no rig can reach another
-//! one, so tests may run side by side.
+//! Each host has its own network, mount, UTS, IPC and PID namespaces, a real sshd, a home directory and an empty
+//! `/tmp`. Programs under test run on the client, which has its own network namespace and home directory. A testbed
+//! cannot reach the real network or another testbed, so tests can run in parallel.
 //!
-//! Everything of a rig hangs on pipes that the test holds. When the rig is dropped, and also when the test is killed,
-//! the pipes end, and with them the namespaces, their processes, cables and mounts, and the rig's folder.
+//! The lifetime of each namespace is tied to a pipe that the test process holds. If the testbed is dropped or the test
+//! is killed, the pipes close. That removes the namespaces, their processes, links and mounts, and the testbed's
+//! directory.
 //!
 //! ```no_run
 //! use std::time::Duration;
-//! use titan_tests::testbed::{self, Home, HostSpec, Rig, Shell, Snapshot};
+//! use titan_tests::testbed::{self, HomeKind, HostSpec, LoginShell, Testbed, TestbedSnapshot};
 //!
-//! if testbed::skipped() {
+//! if testbed::should_skip() {
 //!     return;
 //! }
-//! let rig = Rig::of([HostSpec::new("alpha").shell(Shell::Fish).chatty(), HostSpec::new("beta").home(Home::Full)]);
-//! let before = Snapshot::take(&rig);
-//! let output = rig.ssh("alpha", "hostname").output().unwrap();
+//! let alpha = HostSpec::new("alpha").shell(LoginShell::Fish).noisy_rc_files();
+//! let testbed = Testbed::with_hosts([alpha, HostSpec::new("beta").home(HomeKind::Full)]);
+//! let baseline = TestbedSnapshot::capture(&testbed);
+//! let output = testbed.ssh_command("alpha", "hostname").output().unwrap();
 //! assert!(output.stdout.ends_with(b"alpha\n"));
-//! rig.host("alpha").cut();
-//! assert!(!rig.command("ssh").args(["-oConnectTimeout=1", "alpha", "true"]).status().unwrap().success());
-//! before.assert_nothing_left(&rig, Duration::from_secs(10), |path| path.starts_with("/home/worker/.cache"));
+//! testbed.host("alpha").partition();
+//! assert!(!testbed.command("ssh").args(["-oConnectTimeout=1", "alpha", "true"]).status().unwrap().success());
+//! baseline.assert_restored(&testbed, Duration::from_secs(10), |path| path.starts_with("/home/worker/.cache"));
 //! ```
 //!
-//! # Layout
-//! - [`spec`]: the description of a host before it starts. `etc`: the files that are made from it.
-//! - [`laptop`], [`host`]: the machines, set up by `laptop.sh` and `host.sh`; `network`: their addresses.
-//! - [`faults`]: faults of a host. [`snapshot`]: finds out if a test has left anything.
-//! - `holder`: keeps namespaces alive while a pipe is open. `folder`: the rig's files. [`environment`]: the environment of programs
-//!   under test.
-//! - [`loopback`]: the light tier, an sshd on a loopback port, without namespaces and without root.
-//! - [`availability`]: finds out if this machine can run rigs. [`wait`]: waiting with a deadline.
+//! # Modules
+//! - [`client`], [`host`]: the machines, which `laptop.sh` and `host.sh` set up.
+//! - [`faults`]: injects faults into a host.
+//! - [`loopback`]: a lightweight alternative that needs neither namespaces nor root.
+//! - [`prerequisites`]: checks whether this machine can run a testbed.
+//! - [`snapshot`]: detects leaked processes, files and sockets.
+//! - [`spec`]: the configuration of a host.
+//! - [`user_dirs`]: the directories and environment variables of the programs under test.
+//! - [`wait`]: polling with a timeout.
 
-pub mod availability;
-pub mod environment;
+pub mod client;
 mod etc;
 pub mod faults;
 mod files;
-mod folder;
 pub(crate) mod holder;
 pub mod host;
-pub mod laptop;
 pub mod loopback;
 mod network;
+pub mod prerequisites;
 mod processes;
 pub mod snapshot;
 pub mod spec;
+mod temp_dir;
 pub(crate) mod tools;
+pub mod user_dirs;
 pub mod wait;
 
-pub use availability::skipped;
-pub use etc::{PASSWORD, WORKER};
-pub use host::Host;
-pub use laptop::{Laptop, Names};
+pub use client::{ClientMachine, NameResolution};
+pub use etc::{WORKER_PASSWORD, WORKER_USER};
+pub use host::TestHost;
 pub use loopback::LoopbackSshd;
-pub use processes::Process;
+pub use prerequisites::should_skip;
+pub use processes::ProcessInfo;
 pub use rustix::process::Signal;
-pub use snapshot::{Observable, Snapshot};
-pub use spec::{Home, HostSpec, Shell};
-pub use wait::{holds_within, wait_until};
+pub use snapshot::{InventorySource, TestbedSnapshot};
+pub use spec::{HomeKind, HostSpec, LoginShell};
+pub use wait::{poll_until, wait_until};
 
-use crate::budget::Permit;
-use environment::Person;
-use folder::RigFolder;
-use snapshot::Inventory;
+use crate::budget::BudgetPermit;
+use snapshot::MachineInventory;
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::path::Path;
 use std::process::{Command, Output};
 use std::sync::Arc;
+use temp_dir::TestbedDir;
+use user_dirs::UserDirs;
 
-/// The names of the first hosts of [`Rig::new`]; the others are numbered.
-const NAMES: [&str; 6] = ["alpha", "beta", "gamma", "delta", "epsilon", "zeta"];
+/// Names of the first hosts created by [`Testbed::new`]. Additional hosts are numbered.
+const DEFAULT_HOST_NAMES: [&str; 6] = ["alpha", "beta", "gamma", "delta", "epsilon", "zeta"];
 
-/// A laptop and its hosts. Dropped, it leaves nothing.
-pub struct Rig {
-    hosts: Vec<Host>,
-    laptop: Arc<Laptop>,
-    // After the machines, so that the directory is empty when it is dropped.
-    folder: RigFolder,
-    _permit: Permit,
+/// A client machine and a set of SSH hosts on a private network. All resources are released on drop.
+pub struct Testbed {
+    hosts: Vec<TestHost>,
+    client: Arc<ClientMachine>,
+    // Declared after the machines, so that they have stopped using the directory when it is dropped.
+    dir: TestbedDir,
+    _permit: BudgetPermit,
 }
 
-impl Rig {
-    /// Starts `hosts` ordinary hosts: alpha, beta, gamma, delta, epsilon, zeta, host6, host7, ...
-    pub fn new(hosts: usize) -> Self {
-        let name = |index: usize| NAMES.get(index).map_or_else(|| format!("host{index}"), |name| (*name).to_owned());
-        Self::of((0..hosts).map(name).map(HostSpec::new))
+impl Testbed {
+    /// Starts `host_count` hosts with default settings, named alpha, beta, gamma, delta, epsilon, zeta, host6, host7
+    /// and so on.
+    pub fn new(host_count: usize) -> Self {
+        let host_name = |index: usize| {
+            DEFAULT_HOST_NAMES.get(index).map_or_else(|| format!("host{index}"), |name| (*name).to_owned())
+        };
+        Self::with_hosts((0..host_count).map(host_name).map(HostSpec::new))
     }
 
-    /// Starts a laptop and these hosts, and waits until each sshd listens.
-    pub fn of(hosts: impl IntoIterator<Item = HostSpec>) -> Self {
+    /// Starts the client and the given hosts, and waits until each sshd is listening.
+    pub fn with_hosts(hosts: impl IntoIterator<Item = HostSpec>) -> Self {
         let specs: Vec<HostSpec> = hosts.into_iter().collect();
-        assert!(specs.len() <= network::MAX_HOSTS, "a rig has at most {} hosts", network::MAX_HOSTS);
-        let permit = Permit::acquire(specs.len());
-        let folder = RigFolder::create();
-        let person = Person::create(folder.to_owned());
-        let laptop_key = tools::make_key(&person.ssh_dir().join("id_ed25519"));
+        assert!(specs.len() <= network::MAX_HOSTS, "a testbed has at most {} hosts", network::MAX_HOSTS);
+        let permit = BudgetPermit::acquire(specs.len());
+        let dir = TestbedDir::create();
+        let user_dirs = UserDirs::create(dir.to_owned());
+        let client_key = tools::generate_ssh_key(&user_dirs.ssh_dir().join("id_ed25519"));
         let hosts_file = network::hosts_file(specs.iter().map(|spec| spec.name.as_str()));
-        let host_dir = |place: usize| folder.join("hosts").join(place.to_string());
+        let host_dir = |node_index: usize| dir.join("hosts").join(node_index.to_string());
         let write_host = |(index, spec): (usize, &HostSpec)| {
-            etc::write_host(&host_dir(index + 1), spec, index + 1, &hosts_file, &laptop_key);
-            etc::renew_host_key(&host_dir(index + 1))
+            etc::write_host_files(&host_dir(index + 1), spec, index + 1, &hosts_file, &client_key);
+            etc::generate_host_key(&host_dir(index + 1))
         };
         let host_keys: Vec<String> = specs.iter().enumerate().map(write_host).collect();
 
-        let laptop = Arc::new(Laptop::start(&folder, person, &specs, &host_keys));
-        let count = specs.len();
-        let new_host = |(index, spec)| Host::new(spec, index + 1, count, host_dir(index + 1), Arc::clone(&laptop));
+        let client = Arc::new(ClientMachine::start(&dir, user_dirs, &specs, &host_keys));
+        let host_count = specs.len();
+        let new_host =
+            |(index, spec)| TestHost::new(spec, index + 1, host_count, host_dir(index + 1), Arc::clone(&client));
         let hosts = specs.into_iter().enumerate().map(new_host).collect();
-        let rig = Self { hosts, laptop, folder, _permit: permit };
-        rig.boot();
-        rig
+        let testbed = Self { hosts, client, dir, _permit: permit };
+        testbed.boot();
+        testbed
     }
 
-    /// Starts all hosts side by side.
+    /// Boots all hosts concurrently, except those that start powered off.
     fn boot(&self) {
-        let powered = || self.hosts.iter().filter(|host| host.is_powered_at_start());
-        powered().for_each(Host::begin_boot);
-        powered().for_each(Host::finish_boot);
+        let powered_hosts = || self.hosts.iter().filter(|host| host.is_powered_at_start());
+        powered_hosts().for_each(TestHost::start_boot);
+        powered_hosts().for_each(TestHost::finish_boot);
     }
 
-    /// All hosts, in the order in which they were described.
-    pub fn hosts(&self) -> &[Host] {
+    /// Returns all hosts in the order of their specs.
+    pub fn hosts(&self) -> &[TestHost] {
         &self.hosts
     }
 
-    /// The host of that name.
+    /// Returns the host named `name`. Panics if there is no such host.
     #[track_caller]
-    pub fn host(&self, name: &str) -> &Host {
-        let found = self.hosts.iter().find(|host| host.name() == name);
-        found.unwrap_or_else(|| panic!("the rig has no host {name}"))
+    pub fn host(&self, name: &str) -> &TestHost {
+        let host = self.hosts.iter().find(|host| host.name() == name);
+        host.unwrap_or_else(|| panic!("the testbed has no host {name}"))
     }
 
-    /// The laptop.
-    pub fn laptop(&self) -> &Laptop {
-        &self.laptop
+    /// Returns the client machine.
+    pub fn client(&self) -> &ClientMachine {
+        &self.client
     }
 
-    /// A command that runs `program` on the laptop: see [`Laptop::command`].
+    /// Returns a command that runs `program` on the client. See [`ClientMachine::command`].
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
-        self.laptop.command(program)
+        self.client.command(program)
     }
 
-    /// A command that runs `remote` on a host through a plain ssh, which asks nothing.
-    pub fn ssh(&self, host: &str, remote: &str) -> Command {
+    /// Returns a command that runs `remote_command` on `host` through a non-interactive ssh.
+    pub fn ssh_command(&self, host: &str, remote_command: &str) -> Command {
         let mut command = self.command("ssh");
-        command.args(["-oBatchMode=yes", host, remote]);
+        command.args(["-oBatchMode=yes", host, remote_command]);
         command
     }
 
-    /// Runs a line of sh on a host as root, without ssh: see [`Host::exec`].
-    pub fn exec(&self, host: &str, line: &str) -> Output {
-        self.host(host).exec(line)
+    /// Runs a shell script on `host` as root, bypassing ssh. See [`TestHost::exec`].
+    pub fn exec(&self, host: &str, script: &str) -> Output {
+        self.host(host).exec(script)
     }
 
-    /// The folder that holds all files of the rig.
+    /// Returns the directory that contains all of the testbed's files.
     pub fn dir(&self) -> &Path {
-        &self.folder
+        &self.dir
     }
 }
 
-impl Observable for Rig {
-    fn inventories(&self) -> BTreeMap<String, Inventory> {
-        let laptop = ("laptop".to_owned(), self.laptop.inventory());
-        let up = self.hosts.iter().filter(|host| host.is_up());
-        up.map(|host| (host.name().to_owned(), host.inventory())).chain([laptop]).collect()
+impl InventorySource for Testbed {
+    fn inventories(&self) -> BTreeMap<String, MachineInventory> {
+        let client = ("laptop".to_owned(), self.client.inventory());
+        let running_hosts = self.hosts.iter().filter(|host| host.is_up());
+        running_hosts.map(|host| (host.name().to_owned(), host.inventory())).chain([client]).collect()
     }
 }
 
-impl Drop for Rig {
+impl Drop for Testbed {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let batches = self.laptop.state_dir().join("titan/batches");
-            crate::failure_report::record_batch_logs(&batches, |program| self.command(program));
+            let batches_dir = self.client.state_dir().join("titan/batches");
+            crate::failure_report::print_batch_logs(&batches_dir, |program| self.command(program));
         }
-        self.folder.keep_if_failed();
-        // Hangs up on all hosts at once, before it waits for each.
-        self.hosts.iter().for_each(Host::hang_up);
+        self.dir.preserve_on_failure();
+        // Signal all hosts first, so that they shut down concurrently. Dropping each host then waits for it.
+        self.hosts.iter().for_each(TestHost::request_shutdown);
     }
 }

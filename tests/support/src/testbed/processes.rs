@@ -1,99 +1,98 @@
-//! Reading processes and listening sockets from a /proc.
+//! Reads processes and listening sockets from procfs.
 
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-/// A running process, by the pid that its own host knows.
+/// The PID and command line of a running process.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Process {
-    /// Its pid: inside the host's pid namespace, or the machine's for one of the laptop's.
+pub struct ProcessInfo {
+    /// The PID in the host's PID namespace, or in the test's namespace for a client process.
     pub pid: u32,
-    /// Its arguments, the program's name first.
+    /// The command-line arguments, starting with the program name.
     pub args: Vec<String>,
 }
 
-impl Process {
-    /// The arguments with spaces between them.
-    pub fn line(&self) -> String {
+impl ProcessInfo {
+    /// Returns the arguments joined by spaces.
+    pub fn command_line(&self) -> String {
         self.args.join(" ")
     }
 }
 
-/// Reads all processes that a procfs shows and `wanted` accepts. `wanted` gets each process's folder. Zombies are left
-/// out.
-pub(super) fn read(proc: &Path, wanted: impl Fn(&Path) -> bool) -> Vec<Process> {
-    let Ok(entries) = fs::read_dir(proc) else { return Vec::new() };
+/// Lists the processes in a procfs mount, excluding zombies. `filter` receives the procfs directory of each process.
+pub(super) fn list(procfs_root: &Path, filter: impl Fn(&Path) -> bool) -> Vec<ProcessInfo> {
+    let Ok(entries) = fs::read_dir(procfs_root) else { return Vec::new() };
     let pids = entries.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    let mut processes: Vec<Process> = pids.filter_map(|pid| read_one(proc, pid, &wanted)).collect();
+    let mut processes: Vec<ProcessInfo> = pids.filter_map(|pid| read_process(procfs_root, pid, &filter)).collect();
     processes.sort();
     processes
 }
 
-fn read_one(proc: &Path, pid: u32, wanted: &impl Fn(&Path) -> bool) -> Option<Process> {
-    let dir = proc.join(pid.to_string());
-    if !wanted(&dir) || stat_fields(&dir)?.starts_with('Z') {
+fn read_process(procfs_root: &Path, pid: u32, filter: &impl Fn(&Path) -> bool) -> Option<ProcessInfo> {
+    let proc_dir = procfs_root.join(pid.to_string());
+    if !filter(&proc_dir) || stat_fields(&proc_dir)?.starts_with('Z') {
         return None;
     }
-    let bytes = fs::read(dir.join("cmdline")).ok()?;
+    let bytes = fs::read(proc_dir.join("cmdline")).ok()?;
     let text = String::from_utf8_lossy(&bytes);
     let mut args: Vec<String> = text.trim_end_matches('\0').split('\0').map(str::to_owned).collect();
     if bytes.is_empty() {
-        args = vec![fs::read_to_string(dir.join("comm")).ok()?.trim_end().to_owned()];
+        args = vec![fs::read_to_string(proc_dir.join("comm")).ok()?.trim_end().to_owned()];
     }
-    Some(Process { pid, args })
+    Some(ProcessInfo { pid, args })
 }
 
-/// All descendants of a process, by the machine's /proc.
-pub(super) fn descendants_of(ancestor: u32) -> Vec<Process> {
-    let mut found = children_of(ancestor);
-    let mut next = 0;
-    while let Some(process) = found.get(next) {
-        found.extend(children_of(process.pid));
-        next += 1;
+/// Returns all descendants of a process in the test's PID namespace.
+pub(super) fn descendants_of(ancestor: u32) -> Vec<ProcessInfo> {
+    let mut descendants = children_of(ancestor);
+    let mut next_index = 0;
+    while let Some(process) = descendants.get(next_index) {
+        descendants.extend(children_of(process.pid));
+        next_index += 1;
     }
-    found
+    descendants
 }
 
-/// The children of a process, by the machine's /proc.
-pub(super) fn children_of(parent: u32) -> Vec<Process> {
-    let is_child = |dir: &Path| {
-        let fields = stat_fields(dir).unwrap_or_default();
+/// Returns the children of a process in the test's PID namespace.
+pub(super) fn children_of(parent: u32) -> Vec<ProcessInfo> {
+    let is_child = |proc_dir: &Path| {
+        let fields = stat_fields(proc_dir).unwrap_or_default();
         fields.split(' ').nth(1).and_then(|field| field.parse().ok()) == Some(parent)
     };
-    read(Path::new("/proc"), is_child)
+    list(Path::new("/proc"), is_child)
 }
 
-/// Signals one of the machine's processes; one that has ended meanwhile isn't an error.
-pub(super) fn signal(process: &Process, signal: Signal) {
+/// Signals a process in the test's PID namespace. Does nothing if the process has already exited.
+pub(super) fn send_signal(process: &ProcessInfo, signal: Signal) {
     if let Some(pid) = Pid::from_raw(process.pid as i32) {
         let _ = kill_process(pid, signal);
     }
 }
 
-/// Fields of a process's `stat` that follow the program's name: its state, its parent's pid, ...
-fn stat_fields(dir: &Path) -> Option<String> {
-    let stat = fs::read_to_string(dir.join("stat")).ok()?;
+/// Returns the part of `/proc/PID/stat` after the program name. It starts with the state and the parent PID.
+fn stat_fields(proc_dir: &Path) -> Option<String> {
+    let stat = fs::read_to_string(proc_dir.join("stat")).ok()?;
     let (_, fields) = stat.rsplit_once(") ")?;
     Some(fields.to_owned())
 }
 
-/// The sockets that accept data from outside, in the network of the process whose /proc folder is `dir`: TCP listeners
-/// and unconnected UDP, each as the kernel writes its address: `tcp 0101D50A:0016`.
-pub(super) fn read_listeners(dir: &Path) -> BTreeSet<String> {
-    // The kernel's numbers for a listening TCP socket, and for a UDP socket without a peer.
+/// Returns the listening TCP sockets and unconnected UDP sockets in a process's network namespace. Addresses are in
+/// `/proc/net` format, such as `tcp 0101D50A:0016`.
+pub(super) fn read_listeners(proc_dir: &Path) -> BTreeSet<String> {
+    // `0A` is `TCP_LISTEN`. `07` is `TCP_CLOSE`, the state of an unconnected UDP socket.
     let tables = [("tcp", "0A"), ("tcp6", "0A"), ("udp", "07"), ("udp6", "07")];
-    tables.into_iter().flat_map(|(table, state)| read_sockets(dir, table, state)).collect()
+    tables.into_iter().flat_map(|(table, state)| read_sockets(proc_dir, table, state)).collect()
 }
 
-fn read_sockets(dir: &Path, table: &str, wanted_state: &str) -> Vec<String> {
-    let text = fs::read_to_string(dir.join("net").join(table)).unwrap_or_default();
-    let row = |line: &str| {
+fn read_sockets(proc_dir: &Path, table: &str, required_state: &str) -> Vec<String> {
+    let text = fs::read_to_string(proc_dir.join("net").join(table)).unwrap_or_default();
+    let parse_row = |line: &str| {
         let mut fields = line.split_whitespace().skip(1);
-        let local = fields.next()?;
+        let local_address = fields.next()?;
         let state = fields.nth(1)?;
-        (state == wanted_state).then(|| format!("{table} {local}"))
+        (state == required_state).then(|| format!("{table} {local_address}"))
     };
-    text.lines().skip(1).filter_map(row).collect()
+    text.lines().skip(1).filter_map(parse_row).collect()
 }

@@ -1,37 +1,38 @@
-//! The description of a host, made before it starts.
+//! The configuration of a testbed host.
 
 use super::tools;
 use std::path::PathBuf;
 
-/// A user's login shell, which runs each `ssh host COMMAND`.
+/// The login shell of a host's `worker` account. sshd uses it to run each remote command.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Shell {
-    /// GNU bash: reads `.bashrc` for ssh commands.
+pub enum LoginShell {
+    /// GNU bash, which reads `.bashrc` for ssh commands.
     Bash,
-    /// dash: a small POSIX shell.
+    /// dash, a minimal POSIX shell.
     Dash,
-    /// zsh: reads `.zshenv`.
+    /// zsh, which reads `.zshenv`.
     Zsh,
-    /// fish: not POSIX.
+    /// fish, which is not POSIX-compatible.
     Fish,
-    /// tcsh: not POSIX.
+    /// tcsh, which is not POSIX-compatible.
     Tcsh,
-    /// The shell of accounts that nobody may log in to: a line on stdout and exit code 1.
+    /// `nologin`, which prints a message to stdout and exits with code 1.
     NoLogin,
-    /// Any other program.
+    /// The program at this path.
     Other(PathBuf),
 }
 
-impl Shell {
-    /// The login shells that are installed. The others are reported as skipped.
+impl LoginShell {
+    /// Returns the login shells that are installed, and reports each missing shell as skipped.
     pub fn installed() -> Vec<Self> {
-        let all = [Self::Bash, Self::Dash, Self::Zsh, Self::Fish, Self::Tcsh];
-        all.into_iter()
+        let shells = [Self::Bash, Self::Dash, Self::Zsh, Self::Fish, Self::Tcsh];
+        shells
+            .into_iter()
             .filter(|shell| titan_prerequisites::has_programs(&[&format!("{shell:?}").to_lowercase()]))
             .collect()
     }
 
-    /// Path of the shell, or None if it isn't installed.
+    /// Returns the path of the shell, or `None` if it is not installed.
     pub fn find_path(&self) -> Option<PathBuf> {
         let name = match self {
             Self::Bash => "bash",
@@ -42,129 +43,131 @@ impl Shell {
             Self::NoLogin => "nologin",
             Self::Other(path) => return Some(path.clone()),
         };
-        tools::find(name)
+        tools::find_program(name)
     }
 }
 
-/// A host's home folder.
+/// How a host's home directory is mounted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Home {
-    /// The host's own, kept when its power goes.
+pub enum HomeKind {
+    /// A directory private to the host. It persists across power cycles.
     #[default]
-    Own,
-    /// The host's own, mounted noexec.
+    Private,
+    /// A private directory, mounted `noexec`.
     NoExec,
-    /// The host's own, mounted read-only.
+    /// A private directory, mounted read-only.
     ReadOnly,
-    /// A file system without a free block.
+    /// A file system with no free space.
     Full,
-    /// A file system of that size, in KiB (at least 4): a large file doesn't fit.
+    /// A file system that is too small for large files.
     Small {
-        /// The size of the file system.
+        /// The size of the file system in KiB. Must be at least 4.
         kib: u32,
     },
-    /// The one folder that all hosts with such a home have in common.
+    /// A directory shared by all hosts that use this variant.
     Shared,
 }
 
-/// One host before it is started: options that each return the host, for chains.
+/// A builder for the configuration of one host.
 #[derive(Clone, Debug)]
 pub struct HostSpec {
     pub(super) name: String,
-    pub(super) shell: Shell,
-    pub(super) home: Home,
+    pub(super) shell: LoginShell,
+    pub(super) home: HomeKind,
     pub(super) noexec_everywhere: bool,
     pub(super) home_files: Vec<(PathBuf, String)>,
-    pub(super) key_accepted: bool,
-    pub(super) sshd_lines: String,
-    pub(super) sshd: bool,
-    pub(super) powered: bool,
-    pub(super) root: Option<PathBuf>,
+    pub(super) accepts_key: bool,
+    pub(super) extra_sshd_config: String,
+    pub(super) starts_sshd: bool,
+    pub(super) starts_powered: bool,
+    pub(super) chroot_dir: Option<PathBuf>,
 }
 
 impl HostSpec {
-    /// A host with bash, a quiet home of its own, and an sshd that accepts the laptop's key.
+    /// Creates a spec with the defaults: bash, an empty private home directory, and an sshd that accepts the client's
+    /// key.
     pub fn new(name: impl Into<String>) -> Self {
         Self {
             name: name.into(),
-            shell: Shell::Bash,
-            home: Home::Own,
+            shell: LoginShell::Bash,
+            home: HomeKind::Private,
             noexec_everywhere: false,
             home_files: Vec::new(),
-            key_accepted: true,
-            sshd_lines: String::new(),
-            sshd: true,
-            powered: true,
-            root: None,
+            accepts_key: true,
+            extra_sshd_config: String::new(),
+            starts_sshd: true,
+            starts_powered: true,
+            chroot_dir: None,
         }
     }
 
-    /// The worker's login shell.
-    pub fn shell(mut self, shell: Shell) -> Self {
+    /// Sets the login shell.
+    pub fn shell(mut self, shell: LoginShell) -> Self {
         self.shell = shell;
         self
     }
 
-    /// The worker's home.
-    pub fn home(mut self, home: Home) -> Self {
+    /// Sets how the home directory is mounted.
+    pub fn home(mut self, home: HomeKind) -> Self {
         self.home = home;
         self
     }
 
-    /// A home, /tmp, /var/tmp and /dev/shm from which nothing can be executed.
+    /// Mounts the home directory, `/tmp`, `/var/tmp` and `/dev/shm` with `noexec`.
     pub fn noexec_everywhere(mut self) -> Self {
-        self.home = Home::NoExec;
+        self.home = HomeKind::NoExec;
         self.noexec_everywhere = true;
         self
     }
 
-    /// A file in the home from the start; `path` is relative to it.
+    /// Adds a file to the home directory. `path` is relative to that directory.
     pub fn home_file(mut self, path: impl Into<PathBuf>, text: impl Into<String>) -> Self {
         self.home_files.push((path.into(), text.into()));
         self
     }
 
-    /// Every shell's rc file writes a line to stdout and another to stderr (dash reads none).
-    pub fn chatty(mut self) -> Self {
-        const POSIX: &str = "echo \"Welcome to $(hostname)!\"\necho 'You have mail.' >&2\n";
-        const FISH: &str = "echo 'Welcome!'\necho 'You have mail.' >&2\n";
-        const TCSH: &str = "echo 'Welcome.'\nsh -c 'echo You have mail. >&2'\n";
-        let posix = [".bashrc", ".bash_profile", ".profile", ".zshenv"].map(|file| (file, POSIX));
-        let others = [(".config/fish/config.fish", FISH), (".tcshrc", TCSH)];
-        for (file, text) in posix.into_iter().chain(others) {
+    /// Adds rc files that print one line to stdout and one to stderr. This covers every shell except dash, which reads
+    /// no rc file.
+    pub fn noisy_rc_files(mut self) -> Self {
+        const POSIX_RC: &str = "echo \"Welcome to $(hostname)!\"\necho 'You have mail.' >&2\n";
+        const FISH_RC: &str = "echo 'Welcome!'\necho 'You have mail.' >&2\n";
+        const TCSH_RC: &str = "echo 'Welcome.'\nsh -c 'echo You have mail. >&2'\n";
+        let posix_files = [".bashrc", ".bash_profile", ".profile", ".zshenv"].map(|file| (file, POSIX_RC));
+        let other_files = [(".config/fish/config.fish", FISH_RC), (".tcshrc", TCSH_RC)];
+        for (file, text) in posix_files.into_iter().chain(other_files) {
             self = self.home_file(file, text);
         }
         self
     }
 
-    /// No key is accepted: only [`PASSWORD`](super::PASSWORD) opens.
+    /// Disables key authentication, so that logins require [`WORKER_PASSWORD`](super::WORKER_PASSWORD).
     pub fn password_only(mut self) -> Self {
-        self.key_accepted = false;
+        self.accepts_key = false;
         self
     }
 
-    /// Confines logins to a copy of this root file system, with its `/bin/sh` and its libraries.
-    pub fn root_file_system(mut self, root: PathBuf) -> Self {
-        self.root = Some(root);
-        self.shell(Shell::Other("/bin/sh".into())).sshd_line("ChrootDirectory /mnt")
+    /// Runs ssh sessions in a chroot that is a copy of `chroot_dir`, so they use its `/bin/sh` and its libraries.
+    pub fn root_file_system(mut self, chroot_dir: PathBuf) -> Self {
+        self.chroot_dir = Some(chroot_dir);
+        self.shell(LoginShell::Other("/bin/sh".into())).sshd_option("ChrootDirectory /mnt")
     }
 
-    /// A line for `sshd_config`, before the rig's own: `MaxStartups 2`.
-    pub fn sshd_line(mut self, line: &str) -> Self {
-        self.sshd_lines.push_str(line);
-        self.sshd_lines.push('\n');
+    /// Adds a line to `sshd_config`, such as `MaxStartups 2`. It takes precedence over the testbed's defaults.
+    pub fn sshd_option(mut self, line: &str) -> Self {
+        self.extra_sshd_config.push_str(line);
+        self.extra_sshd_config.push('\n');
         self
     }
 
-    /// A host that is up but has no sshd: connections are refused. `Host::start_sshd` starts it.
+    /// Boots the host without sshd, so connections are refused until `TestHost::start_sshd` is called.
     pub fn without_sshd(mut self) -> Self {
-        self.sshd = false;
+        self.starts_sshd = false;
         self
     }
 
-    /// A host that isn't switched on: its address is a black hole. `Host::power_on` starts it.
+    /// Leaves the host powered off, so packets to it are dropped until `TestHost::power_on` is called.
     pub fn powered_off(mut self) -> Self {
-        self.powered = false;
+        self.starts_powered = false;
         self
     }
 }

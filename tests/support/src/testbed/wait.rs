@@ -1,32 +1,33 @@
-//! Waiting for a condition with a deadline: the one place where tests sleep.
+//! Polling with a timeout. Tests use these functions instead of sleeping.
 
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Time between two checks of a condition, if a check is quick.
-const POLL: Duration = Duration::from_millis(5);
-/// Maximum time between two checks.
-const MAX_POLL: Duration = Duration::from_millis(500);
+/// Minimum delay between two checks of a condition.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Maximum delay between two checks of a condition.
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Waits until `condition` holds.
+/// Polls until `condition` returns `true`. Panics with `description` on timeout.
 #[track_caller]
-pub fn wait_until(deadline: Duration, what: &str, condition: impl FnMut() -> bool) {
-    assert!(holds_within(deadline, condition), "timed out after {deadline:?} waiting until {what}");
+pub fn wait_until(timeout: Duration, description: &str, condition: impl FnMut() -> bool) {
+    assert!(poll_until(timeout, condition), "timed out after {timeout:?} waiting until {description}");
 }
 
-/// True if `condition` comes to hold within `deadline`. It is checked once more at the end.
-pub fn holds_within(deadline: Duration, mut condition: impl FnMut() -> bool) -> bool {
-    let end = Instant::now() + deadline;
+/// Polls until `condition` returns `true`, and returns `false` on timeout. The condition is checked once more after the
+/// timeout expires.
+pub fn poll_until(timeout: Duration, mut condition: impl FnMut() -> bool) -> bool {
+    let deadline = Instant::now() + timeout;
     loop {
-        let look = Instant::now();
-        let last = look >= end;
+        let check_started = Instant::now();
+        let is_last_check = check_started >= deadline;
         if condition() {
             return true;
         }
-        if last {
+        if is_last_check {
             return false;
         }
-        // Expensive checks run less often, because the process that is waited for may need this core.
-        thread::sleep((look.elapsed() * 3).clamp(POLL, MAX_POLL));
+        // Poll expensive conditions less often, to leave CPU time for the process under test.
+        thread::sleep((check_started.elapsed() * 3).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL));
     }
 }

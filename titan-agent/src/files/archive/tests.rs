@@ -1,52 +1,52 @@
 use super::*;
 
-fn packed(root: &Path) -> Vec<u8> {
+fn pack_to_vec(root: &Path) -> Vec<u8> {
     let mut archive = Vec::new();
-    pack_all(root, &mut |part| archive.write_all(&part)).unwrap();
+    pack_all(root, &mut |chunk| archive.write_all(&chunk)).unwrap();
     archive
 }
 
-fn record(place: &str, kind: EntryKind) -> Vec<u8> {
-    let entry = encode_entry(&Entry { place: place.into(), mode: 0o644, mtime_ns: 0, kind }).unwrap();
-    [&header(Channel::Entry, entry.len() as u32)[..], &entry].concat()
+fn entry_record(path: &str, kind: FileEntryKind) -> Vec<u8> {
+    let entry = encode_entry(&FileEntry { path: path.into(), mode: 0o644, mtime_ns: 0, kind }).unwrap();
+    [&encode_header(CaptureChannel::Entry, entry.len() as u32)[..], &entry].concat()
 }
 
 #[test]
-fn a_tree_survives_packing_with_relative_symlinks_and_without_outside_ones() {
-    let from = tempfile::tempdir().unwrap();
-    let to = tempfile::tempdir().unwrap();
+fn round_trip_makes_symlinks_relative_and_skips_escaping_ones() {
+    let source = tempfile::tempdir().unwrap();
+    let dest = tempfile::tempdir().unwrap();
     // APFS refuses names that are not UTF-8.
     let name: &[u8] = if cfg!(target_os = "linux") { b"run/a\xff \n*" } else { b"run/a \n*" };
-    let name = path(name);
-    fs::create_dir_all(from.path().join("run/empty")).unwrap();
-    fs::write(from.path().join(name), vec![7; 100_000]).unwrap();
-    symlink(from.path().join("run/empty"), from.path().join("run/absolute")).unwrap();
-    symlink("empty/../../run", from.path().join("run/detour")).unwrap();
-    symlink("/etc/passwd", from.path().join("run/outside")).unwrap();
-    let mut unpacker = Unpacker::new(to.path());
-    packed(from.path()).chunks(999).for_each(|part| unpacker.push(part).unwrap());
+    let name = as_path(name);
+    fs::create_dir_all(source.path().join("run/empty")).unwrap();
+    fs::write(source.path().join(name), vec![7; 100_000]).unwrap();
+    symlink(source.path().join("run/empty"), source.path().join("run/absolute")).unwrap();
+    symlink("empty/../../run", source.path().join("run/detour")).unwrap();
+    symlink("/etc/passwd", source.path().join("run/outside")).unwrap();
+    let mut unpacker = ArchiveUnpacker::new(dest.path());
+    pack_to_vec(source.path()).chunks(999).for_each(|chunk| unpacker.push(chunk).unwrap());
     unpacker.finish().unwrap();
-    assert_eq!(fs::read(to.path().join(name)).unwrap(), vec![7; 100_000]);
-    assert_eq!(fs::read_link(to.path().join("run/absolute")).unwrap(), Path::new("empty"));
-    assert_eq!(fs::read_link(to.path().join("run/detour")).unwrap(), Path::new("."));
-    assert!(to.path().join("run/empty").is_dir() && !to.path().join("run/outside").is_symlink());
-    assert_eq!((unpacker.files, unpacker.bytes), (3, 100_000));
+    assert_eq!(fs::read(dest.path().join(name)).unwrap(), vec![7; 100_000]);
+    assert_eq!(fs::read_link(dest.path().join("run/absolute")).unwrap(), Path::new("empty"));
+    assert_eq!(fs::read_link(dest.path().join("run/detour")).unwrap(), Path::new("."));
+    assert!(dest.path().join("run/empty").is_dir() && !dest.path().join("run/outside").is_symlink());
+    assert_eq!((unpacker.file_count, unpacker.total_bytes), (3, 100_000));
 }
 
 #[test]
-fn an_archive_cannot_write_outside_its_directory_or_through_a_symlink() {
-    let file = |place| record(place, EntryKind::File { bytes: 0, content: Content::Follows });
-    let link = |place, target: &str| record(place, EntryKind::Link { target: target.into() });
-    let truncated = record("a", EntryKind::File { bytes: 1, content: Content::Follows });
+fn unpack_rejects_escaping_paths_and_truncated_files() {
+    let file = |path| entry_record(path, FileEntryKind::File { bytes: 0, content: ContentSource::Inline });
+    let link = |path, target: &str| entry_record(path, FileEntryKind::Symlink { target: target.into() });
+    let truncated = entry_record("a", FileEntryKind::File { bytes: 1, content: ContentSource::Inline });
     for archive in [file("../a"), file("/a"), link("l", ".."), [link("d/l", ".."), file("d/l/a")].concat(), truncated] {
-        let to = tempfile::tempdir().unwrap();
-        assert!(Unpacker::new(to.path()).read_all(&archive[..]).is_err(), "{}", archive.escape_ascii());
+        let dest = tempfile::tempdir().unwrap();
+        assert!(ArchiveUnpacker::new(dest.path()).unpack_all(&archive[..]).is_err(), "{}", archive.escape_ascii());
     }
 }
 
 #[test]
-fn what_the_mask_has_taken_is_told_as_asked_for_and_what_a_program_chose_as_it_is() {
-    for (mode, mask, asked) in [
+fn requested_mode_undoes_umask_but_preserves_explicit_modes() {
+    for (mode, umask, expected) in [
         (0o644, 0o022, 0o666),
         (0o755, 0o022, 0o777),
         (0o600, 0o077, 0o666),
@@ -57,6 +57,6 @@ fn what_the_mask_has_taken_is_told_as_asked_for_and_what_a_program_chose_as_it_i
         (0o4755, 0o022, 0o4755),
         (0o666, 0, 0o666),
     ] {
-        assert_eq!(asked_mode(mode, mask), asked, "{mode:o} with {mask:o}");
+        assert_eq!(infer_requested_mode(mode, umask), expected, "{mode:o} with {umask:o}");
     }
 }

@@ -1,10 +1,8 @@
-//! Services: where a replica listens, what its last words were, and where tasks find the services that they need.
+//! Manages the state of a running service replica: its address, its ports and the tail of its log.
 //!
-//! # Layout
-//! - this file: the replica that an attempt runs, and its ports.
-//! - [`known`]: the places of services that tasks here need.
+//! The [`endpoints`] module tracks the services that tasks on this host depend on.
 
-pub(super) mod known;
+pub(super) mod endpoints;
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
@@ -13,111 +11,117 @@ use std::sync::Mutex;
 use titan_collections::{SortedMap, SortedSet};
 use titan_platform::sync::lock;
 use titan_proto::id::TaskId;
-use titan_proto::message::Outcome;
-use titan_proto::service::{Endpoint, Port, Service};
+use titan_proto::message::AttemptOutcome;
+use titan_proto::service::{ServiceConfig, ServiceEndpoint, ServicePort};
 
-use super::environment::{Environment, in_capitals};
+use super::environment::{TaskEnvironment, to_env_name};
 use crate::addresses;
 
-/// Number of bytes of what a replica wrote last that are kept for people.
-const LAST_BYTES: usize = 2 << 10;
-/// Number of lines of it that are told when it ends.
-const TOLD_LINES: usize = 3;
+/// Amount of a replica's most recent output that is retained for error messages.
+const LOG_TAIL_BYTES: usize = 2 << 10;
+/// Number of log lines to include in the error message when a replica fails.
+const LOG_TAIL_LINES: usize = 3;
 
-/// A running replica, beyond what other attempts have.
-pub(super) struct Replica {
-    /// The place where it listens.
-    pub(super) endpoint: Endpoint,
-    /// End of what it wrote.
-    last: Vec<u8>,
+/// The service-specific state of an attempt that runs a replica.
+pub(super) struct ServiceReplica {
+    /// The address and ports that the replica listens on.
+    pub(super) endpoint: ServiceEndpoint,
+    /// The replica's most recent output.
+    log_tail: Vec<u8>,
 }
 
-/// Ports that replicas of this agent have, or had a moment ago.
-static TAKEN: Mutex<SortedSet<u16>> = Mutex::new(SortedSet::new());
-/// Ports at which replicas were ready. They get them again, so that those who know them needn't look again.
-static KNOWN: Mutex<SortedMap<TaskId, Vec<(String, u16)>>> = Mutex::new(SortedMap::new());
+/// Ports that are assigned to this agent's replicas, whether or not they are currently bound.
+static RESERVED_PORTS: Mutex<SortedSet<u16>> = Mutex::new(SortedSet::new());
+/// The ports on which each replica last became ready. A restarted replica gets the same ports if possible, so that its
+/// clients need not look it up again.
+static PREVIOUS_PORTS: Mutex<SortedMap<TaskId, Vec<(String, u16)>>> = Mutex::new(SortedMap::new());
 
-impl Replica {
-    /// Chooses the place where a replica is to listen.
-    pub(super) fn new(service: &Service, task: TaskId, host: &str) -> Result<Self, Outcome> {
-        // A port that doesn't suit it this time isn't tried again.
-        let known = lock(&KNOWN).remove(&task).unwrap_or_default();
+impl ServiceReplica {
+    /// Chooses the address and ports for a new replica.
+    pub(super) fn new(service: &ServiceConfig, task: TaskId, host: &str) -> Result<Self, AttemptOutcome> {
+        // Remove the entry, so that these ports are not tried again if the replica fails to become ready on them.
+        let previous_ports = lock(&PREVIOUS_PORTS).remove(&task).unwrap_or_default();
 
-        let address = match service.is_shared {
-            true => addresses::of_host().into_iter().next().unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)),
+        let address = match service.is_remotely_reachable {
+            true => addresses::local_addresses().into_iter().next().unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)),
             false => IpAddr::V4(Ipv4Addr::LOCALHOST),
         };
-        let port = |port: &Port| -> Result<(String, u16), Outcome> {
+        let assign_port = |port: &ServicePort| -> Result<(String, u16), AttemptOutcome> {
             if port.number > 0 {
                 return match TcpListener::bind((address, port.number)) {
                     Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
-                        Err(Outcome::failed_by_machine(format!("port {} is already in use on {host}", port.number)))
+                        Err(AttemptOutcome::host_degraded(format!("port {} is already in use on {host}", port.number)))
                     }
-                    // The service knows best what else may be wrong.
+                    // Ignore other bind errors, which the service itself can report more accurately.
                     _ => Ok((port.name.clone(), port.number)),
                 };
             }
-            let before = known.iter().find(|(name, _)| *name == port.name).map(|(_, number)| *number);
-            let found = free_port(address, before);
-            let problem = |error| {
-                Outcome::failed_by_machine(format!("cannot find a free port for address {address} on {host}: {error}"))
+            let preferred_port = previous_ports.iter().find(|(name, _)| *name == port.name).map(|(_, number)| *number);
+            let result = reserve_free_port(address, preferred_port);
+            let to_outcome = |error| {
+                AttemptOutcome::host_degraded(format!(
+                    "cannot find a free port for address {address} on {host}: {error}"
+                ))
             };
-            Ok((port.name.clone(), found.map_err(problem)?))
+            Ok((port.name.clone(), result.map_err(to_outcome)?))
         };
-        let ports = service.ports.iter().map(port).collect::<Result<_, _>>()?;
-        Ok(Self { endpoint: Endpoint { address, ports }, last: Vec::new() })
+        let ports = service.ports.iter().map(assign_port).collect::<Result<_, _>>()?;
+        Ok(Self { endpoint: ServiceEndpoint { address, ports }, log_tail: Vec::new() })
     }
 
-    /// Keeps the end of what the replica writes.
-    pub(super) fn hear(&mut self, piece: &[u8]) {
-        self.last.extend_from_slice(&piece[piece.len().saturating_sub(LAST_BYTES)..]);
-        let surplus = self.last.len().saturating_sub(LAST_BYTES);
-        self.last.drain(..surplus);
+    /// Appends output to the log tail, discarding all but the last [`LOG_TAIL_BYTES`].
+    pub(super) fn append_log(&mut self, chunk: &[u8]) {
+        self.log_tail.extend_from_slice(&chunk[chunk.len().saturating_sub(LOG_TAIL_BYTES)..]);
+        let excess_bytes = self.log_tail.len().saturating_sub(LOG_TAIL_BYTES);
+        self.log_tail.drain(..excess_bytes);
     }
 
-    /// Returns its last lines, as the end of a sentence.
-    pub(super) fn last_words(&self) -> String {
-        let text = String::from_utf8_lossy(&self.last);
+    /// Formats the last log lines as a suffix for an error message, such as `: a / b`. Returns an empty string if there
+    /// are none.
+    pub(super) fn log_tail_suffix(&self) -> String {
+        let text = String::from_utf8_lossy(&self.log_tail);
         let lines: Vec<&str> = text.lines().map(str::trim_end).filter(|line| !line.is_empty()).collect();
-        match &lines[lines.len().saturating_sub(TOLD_LINES)..] {
+        match &lines[lines.len().saturating_sub(LOG_TAIL_LINES)..] {
             [] => String::new(),
-            last => format!(": {}", last.join(" / ")),
+            last_lines => format!(": {}", last_lines.join(" / ")),
         }
     }
 
-    /// Sets the variables by which the replica knows where it is to listen.
-    pub(super) fn tell(&self, environment: &mut Environment) {
+    /// Sets the environment variables that specify the address and ports for the replica to listen on.
+    pub(super) fn set_env_vars(&self, environment: &mut TaskEnvironment) {
         environment.set("TITAN_ADDRESS", self.endpoint.address.to_string());
         for (name, number) in &self.endpoint.ports {
-            environment.set(format!("TITAN_PORT_{}", in_capitals(name)), number.to_string());
+            environment.set(format!("TITAN_PORT_{}", to_env_name(name)), number.to_string());
         }
     }
 }
 
-impl Drop for Replica {
+impl Drop for ServiceReplica {
     fn drop(&mut self) {
-        let mut taken = lock(&TAKEN);
+        let mut reserved_ports = lock(&RESERVED_PORTS);
         for (_, number) in &self.endpoint.ports {
-            taken.remove(number);
+            reserved_ports.remove(number);
         }
     }
 }
 
-/// Remembers where a replica was ready.
-pub(super) fn remember(task: TaskId, endpoint: &Endpoint) {
-    lock(&KNOWN).insert(task, endpoint.ports.clone());
+/// Records the ports of a replica that has become ready, for reuse after a restart.
+pub(super) fn remember_ports(task: TaskId, endpoint: &ServiceEndpoint) {
+    lock(&PREVIOUS_PORTS).insert(task, endpoint.ports.clone());
 }
 
-/// Returns a port on which nobody listens: this one if it is free. No other replica of this agent gets the same.
-fn free_port(address: IpAddr, before: Option<u16>) -> io::Result<u16> {
-    let mut taken = lock(&TAKEN);
-    if let Some(port) = before.filter(|port| !taken.contains(port) && TcpListener::bind((address, *port)).is_ok()) {
-        taken.insert(port);
+/// Reserves an unused port, choosing `preferred_port` if it is free. No other replica of this agent gets the same port.
+fn reserve_free_port(address: IpAddr, preferred_port: Option<u16>) -> io::Result<u16> {
+    let mut reserved_ports = lock(&RESERVED_PORTS);
+    if let Some(port) =
+        preferred_port.filter(|port| !reserved_ports.contains(port) && TcpListener::bind((address, *port)).is_ok())
+    {
+        reserved_ports.insert(port);
         return Ok(port);
     }
     loop {
         let port = TcpListener::bind(SocketAddr::new(address, 0))?.local_addr()?.port();
-        if taken.insert(port) {
+        if reserved_ports.insert(port) {
             return Ok(port);
         }
     }
@@ -129,50 +133,53 @@ mod tests {
 
     use super::*;
 
-    fn task(index: u32) -> TaskId {
-        TaskId { job: JobId(0), index }
+    /// Requests any free port.
+    const ANY_PORT: u16 = 0;
+
+    fn task(task_index: u32) -> TaskId {
+        TaskId { job: JobId(0), index: task_index }
     }
 
-    fn try_replica(index: u32, ports: &[u16]) -> Result<Replica, Outcome> {
+    fn try_new_replica(task_index: u32, ports: &[u16]) -> Result<ServiceReplica, AttemptOutcome> {
         let ports =
-            ports.iter().zip(0..).map(|(number, at)| Port { name: format!("p{at}"), number: *number }).collect();
-        Replica::new(&Service { ports, ..Service::default() }, task(index), "h")
+            ports.iter().zip(0..).map(|(number, i)| ServicePort { name: format!("p{i}"), number: *number }).collect();
+        ServiceReplica::new(&ServiceConfig { ports, ..ServiceConfig::default() }, task(task_index), "h")
     }
 
-    fn replica(index: u32, ports: &[u16]) -> Replica {
-        try_replica(index, ports).unwrap_or_else(|problem| panic!("{problem:?}"))
-    }
-
-    #[test]
-    fn ports_are_free_and_different_unless_they_are_fixed() {
-        let own = replica(0, &[0, 0, 7]);
-        let numbers: Vec<u16> = own.endpoint.ports.iter().map(|(_, number)| *number).collect();
-        assert!(numbers[0] != numbers[1] && numbers[2] == 7, "{numbers:?}");
-        assert!(TcpListener::bind(("127.0.0.1", numbers[0])).is_ok());
+    fn new_replica(task_index: u32, ports: &[u16]) -> ServiceReplica {
+        try_new_replica(task_index, ports).unwrap_or_else(|outcome| panic!("{outcome:?}"))
     }
 
     #[test]
-    fn a_port_at_which_a_replica_was_ready_is_its_again_unless_somebody_has_it() {
-        let first = replica(1, &[0]);
-        remember(task(1), &first.endpoint);
+    fn dynamic_ports_are_free_and_distinct() {
+        let replica = new_replica(0, &[ANY_PORT, ANY_PORT, 7]);
+        let port_numbers: Vec<u16> = replica.endpoint.ports.iter().map(|(_, number)| *number).collect();
+        assert!(port_numbers[0] != port_numbers[1] && port_numbers[2] == 7, "{port_numbers:?}");
+        assert!(TcpListener::bind(("127.0.0.1", port_numbers[0])).is_ok());
+    }
+
+    #[test]
+    fn restarted_replica_reuses_its_port_if_free() {
+        let first = new_replica(1, &[ANY_PORT]);
+        remember_ports(task(1), &first.endpoint);
         let endpoint = first.endpoint.clone();
         let port = first.endpoint.ports[0].1;
         drop(first);
-        assert_eq!(replica(1, &[0]).endpoint, endpoint);
-        remember(task(1), &endpoint);
-        let _stranger = TcpListener::bind(("127.0.0.1", port)).unwrap();
-        assert_ne!(replica(1, &[0]).endpoint, endpoint);
-        let taken = format!("{:?}", try_replica(2, &[port]).err());
-        assert!(taken.contains(&format!("port {port} is already in use on h")), "{taken}");
+        assert_eq!(new_replica(1, &[ANY_PORT]).endpoint, endpoint);
+        remember_ports(task(1), &endpoint);
+        let _other_listener = TcpListener::bind(("127.0.0.1", port)).unwrap();
+        assert_ne!(new_replica(1, &[ANY_PORT]).endpoint, endpoint);
+        let error = format!("{:?}", try_new_replica(2, &[port]).err());
+        assert!(error.contains(&format!("port {port} is already in use on h")), "{error}");
     }
 
     #[test]
-    fn the_last_words_are_the_last_lines() {
-        let mut replica = replica(3, &[]);
-        assert_eq!(replica.last_words(), "");
-        replica.hear(&vec![b'x'; 2 * LAST_BYTES]);
-        replica.hear(b"\na\nb\r\n\nno disk");
-        assert_eq!(replica.last_words(), ": a / b / no disk");
-        assert_eq!(replica.last.len(), LAST_BYTES);
+    fn log_tail_suffix_contains_last_nonempty_lines() {
+        let mut replica = new_replica(3, &[]);
+        assert_eq!(replica.log_tail_suffix(), "");
+        replica.append_log(&vec![b'x'; 2 * LOG_TAIL_BYTES]);
+        replica.append_log(b"\na\nb\r\n\nno disk");
+        assert_eq!(replica.log_tail_suffix(), ": a / b / no disk");
+        assert_eq!(replica.log_tail.len(), LOG_TAIL_BYTES);
     }
 }

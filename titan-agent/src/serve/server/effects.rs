@@ -1,4 +1,4 @@
-//! Carries out what the agent decides: begins, stops and withdraws attempts, sends messages and fetches files.
+//! Applies the state machine's effects: starts, stops and withdraws attempts, sends messages and fetches files.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -6,136 +6,151 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use titan_proto::id::AttemptId;
-use titan_proto::message::{Configure, ToManager};
+use titan_proto::message::{SessionConfig, ToManager};
 
 use super::executors::Executors;
-use super::starts::Start;
-use super::{Server, ServerEvent, encode};
-use crate::core::{Computed, Effect, Event};
-use crate::files::{self, Order};
-use crate::process::Host;
+use super::start_queue::PendingStart;
+use super::{AgentServer, ServerEvent, encode};
+use crate::core::{AgentEffect, AgentEvent, AttemptCompletion};
+use crate::files::{self, FetchCommand};
+use crate::process::HostContext;
 use crate::serve::error::ServeError;
 
-impl Server {
-    pub(super) fn carry_out(&mut self, effect: Effect) -> Result<(), ServeError> {
+impl AgentServer {
+    pub(super) fn apply_effect(&mut self, effect: AgentEffect) -> Result<(), ServeError> {
         match effect {
-            Effect::Configure(configure) => self.configure(configure)?,
-            Effect::Slots(slots) => {
+            AgentEffect::Configure(config) => self.configure(config)?,
+            AgentEffect::SetSlots(slots) => {
                 self.executors.iter_mut().for_each(|executors| executors.set_slots(slots));
-                self.look_for_room()?;
+                self.check_capacity()?;
             }
-            Effect::Prepare { job, work } => {
-                if self.executors.as_mut().is_some_and(|executors| executors.prepare(job, work)) {
-                    self.look_for_room()?;
+            AgentEffect::PrepareJob { job, payload } => {
+                if self.executors.as_mut().is_some_and(|executors| executors.register_job(job, payload)) {
+                    self.check_capacity()?;
                 }
             }
-            // The outcome of an attempt that isn't adopted yet is sent when it is adopted.
-            Effect::Send(ToManager::Finished { attempt, .. }) if self.unadopted.contains_key(&attempt) => {}
-            Effect::Send(message) => self.send(&message),
-            Effect::SendResult { attempt, .. } if self.unadopted.contains_key(&attempt) => {}
-            Effect::SendResult { attempt, result, then } => {
-                self.session.send_bulk(attempt.stream(), result, encode(&then));
+            // The outcome of an unadopted attempt is sent once the manager adopts the attempt.
+            AgentEffect::Send(ToManager::Finished { attempt, .. }) if self.unadopted_output.contains_key(&attempt) => {}
+            AgentEffect::Send(message) => self.send(&message),
+            AgentEffect::SendResult { attempt, .. } if self.unadopted_output.contains_key(&attempt) => {}
+            AgentEffect::SendResult { attempt, result, outcome } => {
+                self.session.send_bulk(attempt.stream_id(), result, encode(&outcome));
             }
-            Effect::SayAgain { attempt, have, result, then } => self.say_again(attempt, have, result, then),
-            Effect::Drop { attempt } => {
-                self.unadopted.remove(&attempt);
-                self.handed.remove(&attempt);
-                self.scratch.take_sent(attempt).into_iter().for_each(|sent| self.order(Order::Delete(sent)));
+            AgentEffect::ResendStream { attempt, received_bytes, result, outcome } => {
+                self.resend_stream(attempt, received_bytes, result, outcome);
             }
-            Effect::Start { attempt, task, tried, part, waits } => {
-                let staged = self.staged.remove(&attempt).unwrap_or_default();
-                self.starts.add(Start { attempt, task, tried, part, staged, waits });
+            AgentEffect::DiscardStream { attempt } => {
+                self.unadopted_output.remove(&attempt);
+                self.streamed_bytes.remove(&attempt);
+                self.scratch
+                    .take_sent_dir(attempt)
+                    .into_iter()
+                    .for_each(|sent_dir| self.send_to_fetcher(FetchCommand::Delete(sent_dir)));
             }
-            Effect::Withdraw { attempt } => {
-                let had_waited = self.withdraw(attempt);
-                self.decide(Event::Withdrawn { attempt, had_waited })?;
+            AgentEffect::Start { attempt, task, attempt_count, payload, waits_for_slot } => {
+                let inputs = self.staged_inputs.remove(&attempt).unwrap_or_default();
+                self.start_queue.push(PendingStart { attempt, task, attempt_count, payload, inputs, waits_for_slot });
             }
-            Effect::Stop { attempt } | Effect::Retire { attempt } if self.withdraw(attempt) => {
-                self.decide(Event::Computed { attempt, end: Computed::Cancelled })?;
+            AgentEffect::Withdraw { attempt } => {
+                let was_withdrawn = self.withdraw(attempt);
+                self.drive_agent(AgentEvent::WithdrawReply { attempt, was_withdrawn })?;
             }
-            Effect::Stop { attempt } => self.executors.iter_mut().for_each(|executors| executors.stop(attempt)),
-            Effect::Retire { attempt } => {
-                self.executors.iter().for_each(|executors| executors.processes.retire(attempt));
+            AgentEffect::Stop { attempt } | AgentEffect::Retire { attempt } if self.withdraw(attempt) => {
+                self.drive_agent(AgentEvent::AttemptFinished { attempt, completion: AttemptCompletion::Cancelled })?;
             }
-            Effect::Serving { service, endpoints } => {
+            AgentEffect::Stop { attempt } => self.executors.iter_mut().for_each(|executors| executors.stop(attempt)),
+            AgentEffect::Retire { attempt } => {
+                self.executors.iter().for_each(|executors| executors.commands.retire(attempt));
+            }
+            AgentEffect::SetEndpoints { service, endpoints } => {
                 if let Some(executors) = &self.executors {
-                    executors.host.services.set(service, endpoints);
+                    executors.host.services.update(service, endpoints);
                 }
             }
-            Effect::Files { set, entries } => self.order(Order::Files { set, entries }),
-            Effect::Stage { attempt, sets } => self.order(Order::Stage { attempt, sets }),
-            Effect::Piece { stream, failure } => self.order(Order::Piece { stream, failure }),
-            Effect::Release { attempt } => {
-                self.staged.remove(&attempt);
-                self.order(Order::Release { attempt });
+            AgentEffect::AddFileEntries { set, entries } => {
+                self.send_to_fetcher(FetchCommand::AddEntries { set, entries });
             }
-            Effect::Exit(exit) => self.exit = Some(exit),
+            AgentEffect::StageInputs { attempt, sets } => self.send_to_fetcher(FetchCommand::Stage { attempt, sets }),
+            AgentEffect::FinishChunk { stream, failure } => {
+                self.send_to_fetcher(FetchCommand::ChunkFinished { stream, failure });
+            }
+            AgentEffect::ReleaseInputs { attempt } => {
+                self.staged_inputs.remove(&attempt);
+                self.send_to_fetcher(FetchCommand::Release { attempt });
+            }
+            AgentEffect::Exit(reason) => self.exit_reason = Some(reason),
         }
         Ok(())
     }
 
-    fn configure(&mut self, configure: Configure) -> Result<(), ServeError> {
-        let Configure { slots, heartbeat_ms, cache_bytes, reports_load, declared_gpus, reports_gpus, .. } = configure;
-        self.session.set_heartbeat(Duration::from_millis(heartbeat_ms.max(1)));
+    fn configure(&mut self, config: SessionConfig) -> Result<(), ServeError> {
+        let SessionConfig { slots, heartbeat_ms, cache_bytes, reports_load, declared_gpus, reports_gpus, .. } = config;
+        self.session.set_heartbeat_interval(Duration::from_millis(heartbeat_ms.max(1)));
         self.reports_load = reports_load;
         if reports_load {
             // The manager waits for the first report.
             self.report_load();
         }
-        let poster = self.poster.clone();
-        let tell = move |told| {
-            poster.post(ServerEvent::Files(told));
+        let sender = self.event_sender.clone();
+        let notify = move |event| {
+            sender.send(ServerEvent::Fetcher(event));
         };
-        let scratch = [&*self.scratch.path].into_iter().chain(self.scratch.spare()).map(Path::to_owned).collect();
-        let files = files::start(configure.host.clone(), cache_bytes, scratch, tell);
-        self.files = Some(files.map_err(ServeError::Thread)?);
+        let scratch_dirs =
+            [&*self.scratch.path].into_iter().chain(self.scratch.fallback_dir()).map(Path::to_owned).collect();
+        let fetcher = files::spawn_fetch_thread(config.host.clone(), cache_bytes, scratch_dirs, notify);
+        self.fetcher = Some(fetcher.map_err(ServeError::Thread)?);
         match &mut self.executors {
-            // Attempts of an earlier manager go on.
+            // After a takeover, keep the executors, which still run the previous manager's attempts.
             Some(executors) => {
                 executors.set_slots(slots);
-                executors.host.session.fetch_add(1, Ordering::Relaxed);
-                if let Some(status) = self.gpus.clone() {
+                executors.host.manager_generation.fetch_add(1, Ordering::Relaxed);
+                if let Some(status) = self.gpu_status.clone() {
                     self.send(&ToManager::Gpus(status));
                 }
             }
             None => {
-                let host = Host::new(configure, Arc::clone(&self.scratch));
-                host.gpus().declare(declared_gpus);
+                let host = HostContext::new(config, Arc::clone(&self.scratch));
+                host.gpus().set_declared_count(declared_gpus);
                 if reports_gpus {
-                    let poster = self.poster.clone();
-                    let report = move |status| poster.post(ServerEvent::Gpus(status));
-                    host.gpus().monitor(report).map_err(ServeError::Thread)?;
+                    let sender = self.event_sender.clone();
+                    let report = move |status| sender.send(ServerEvent::Gpus(status));
+                    host.gpus().spawn_monitor(report).map_err(ServeError::Thread)?;
                 }
-                let listener = Arc::new(self.poster.clone());
-                self.executors = Some(Executors::new(host, slots, Arc::clone(&self.budget), listener));
+                let listener = Arc::new(self.event_sender.clone());
+                self.executors = Some(Executors::new(host, slots, Arc::clone(&self.output_budget), listener));
             }
         }
-        self.look_for_room()
+        self.check_capacity()
     }
 
-    /// Begins the attempts that may begin.
-    pub(super) fn start_ready(&mut self) -> Result<(), ServeError> {
-        let mut problem = None;
+    /// Submits all attempts that the start queue has released to their executors.
+    pub(super) fn start_ready_attempts(&mut self) -> Result<(), ServeError> {
+        let mut failure = None;
         if let Some(executors) = &mut self.executors {
-            let mut rouses = false;
-            while problem.is_none()
-                && let Some(start) = self.starts.next()
+            let mut submitted_kernel = false;
+            while failure.is_none()
+                && let Some(start) = self.start_queue.pop_ready()
             {
-                rouses |= !start.is_command();
+                submitted_kernel |= !start.is_command();
                 let attempt = start.attempt;
-                problem = executors.start(start).err().map(|outcome| (attempt, outcome));
+                failure = executors.start(start).err().map(|outcome| (attempt, outcome));
             }
-            if rouses {
-                executors.pool.crew.rouse();
+            if submitted_kernel {
+                executors.kernels.slot_pool.wake_all();
             }
         }
-        // The failure is handled here and not put into the inbox, since this thread is the one that empties it.
-        let Some((attempt, outcome)) = problem else { return Ok(()) };
-        self.decide(Event::Computed { attempt, end: Computed::ended(outcome) })
+        // Handle the failure directly. Sending it to the inbox could deadlock, because this thread is the inbox's only
+        // receiver.
+        let Some((attempt, outcome)) = failure else { return Ok(()) };
+        self.drive_agent(AgentEvent::AttemptFinished {
+            attempt,
+            completion: AttemptCompletion::without_process(outcome),
+        })
     }
 
-    /// Withdraws a command. Returns true if it had not started, so that no event of it will follow.
+    /// Withdraws a command. Returns true if it had not started, in which case no events follow for it.
     fn withdraw(&mut self, attempt: AttemptId) -> bool {
-        self.starts.withdraw(attempt) || self.executors.as_mut().is_some_and(|executors| executors.withdraw(attempt))
+        self.start_queue.withdraw(attempt)
+            || self.executors.as_mut().is_some_and(|executors| executors.withdraw(attempt))
     }
 }

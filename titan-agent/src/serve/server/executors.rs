@@ -1,136 +1,151 @@
-//! Gives attempts to those who run them: the pool computes, and commands are processes.
+//! Routes each attempt to the kernel executor or the command executor.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use titan_proto::id::{AttemptId, JobId};
-use titan_proto::message::{Outcome, Part, Work};
+use titan_proto::message::{AttemptOutcome, JobPayload, TaskPayload};
 
-use super::starts::Start;
-use crate::compute::Pool;
-use crate::crew::Crew;
-use crate::descriptors;
-use crate::executor::Listener;
-use crate::files::kept::AttemptKey;
-use crate::process::{Budget, FILES_EACH, Host, Processes};
-use crate::room::Room;
+use super::start_queue::PendingStart;
+use crate::capacity::CapacityEstimator;
+use crate::compute::KernelExecutor;
+use crate::executor::AttemptListener;
+use crate::fd_limit;
+use crate::files::retained::AttemptKey;
+use crate::process::{CommandExecutor, FDS_PER_ATTEMPT, HostContext, OutputBudget};
+use crate::slot_pool::SlotPool;
 
-/// Time for which news of commands that follow each other is gathered. Each time that the manager is woken takes as long as a short task.
-pub(super) const GATHERING_SPAN: Duration = Duration::from_millis(10);
-/// Time for which news of computations is gathered. Many of them end within a moment.
-const SHORT_GATHERING_SPAN: Duration = Duration::from_millis(1);
+/// How long events are batched while more commands are queued. Each wakeup of the manager costs as much as a short
+/// task.
+pub(super) const COMMAND_BATCHING_DELAY: Duration = Duration::from_millis(10);
+/// How long events are batched while more kernel tasks are queued. A short delay is enough to collect many of them.
+const KERNEL_BATCHING_DELAY: Duration = Duration::from_millis(1);
 
-/// Executors of both kinds, once a manager has said how many slots there are. Each attempt belongs to one of them.
+/// The kernel and command executors. They are created once a manager has configured the number of slots.
 pub(super) struct Executors {
-    pub(super) host: Arc<Host>,
+    pub(super) host: Arc<HostContext>,
     slots: u32,
-    room: Room,
-    pub(super) pool: Pool,
-    pub(super) processes: Processes,
+    capacity_estimator: CapacityEstimator,
+    pub(super) kernels: KernelExecutor,
+    pub(super) commands: CommandExecutor,
 }
 
 impl Executors {
-    /// Makes the executors of a host with that many slots. The listener hears of their attempts.
-    pub(super) fn new(host: Host, slots: u32, budget: Arc<Budget>, listener: Arc<dyn Listener>) -> Self {
+    /// Creates the executors, which report the events of their attempts to `listener`.
+    pub(super) fn new(
+        host: HostContext,
+        slots: u32,
+        output_budget: Arc<OutputBudget>,
+        listener: Arc<dyn AttemptListener>,
+    ) -> Self {
         let host = Arc::new(host);
-        let pool = Pool::new(slots, Arc::clone(&listener));
-        let processes = Processes::new(Arc::clone(&host), slots, budget, listener);
-        Self { host, slots, room: Room::default(), pool, processes }
+        let kernels = KernelExecutor::new(slots, Arc::clone(&listener));
+        let commands = CommandExecutor::new(Arc::clone(&host), slots, output_budget, listener);
+        Self { host, slots, capacity_estimator: CapacityEstimator::default(), kernels, commands }
     }
 
-    /// Changes the number of slots. Running attempts go on.
+    /// Changes the number of slots, without affecting running attempts.
     pub(super) fn set_slots(&mut self, slots: u32) {
         self.slots = slots;
-        descriptors::make_room(slots.into(), FILES_EACH);
-        self.crews().iter().for_each(|crew| crew.set_max_threads(slots));
+        fd_limit::raise_for_tasks(slots.into(), FDS_PER_ATTEMPT);
+        self.slot_pools().iter().for_each(|pool| pool.set_max_threads(slots));
     }
 
-    /// Returns the threads for commands, and those for computations.
-    fn crews(&self) -> [&Crew; 2] {
-        [&self.processes.crew, &self.pool.crew]
+    /// Returns the slot pools for commands and for kernel tasks.
+    fn slot_pools(&self) -> [&SlotPool; 2] {
+        [&self.commands.task_pool, &self.kernels.slot_pool]
     }
 
-    /// Returns for how many attempts there is room while `running` run, and the reason if that isn't all slots. No more begin than that.
-    pub(super) fn look_for_room(&mut self, running: u32) -> (u32, String) {
-        let short = self.crews().iter().find_map(|crew| crew.short());
-        let files_each = self.processes.has_jobs().then_some(FILES_EACH);
-        let (tasks, reason) = self.room.look(self.slots, files_each, running, short);
-        self.crews().iter().for_each(|crew| crew.set_max_threads(tasks));
-        (tasks, reason)
+    /// Estimates the host's capacity and limits the slot pools to it.
+    ///
+    /// Returns the capacity, and the reason if it is below the slot count.
+    pub(super) fn update_capacity(&mut self, running: u32) -> (u32, String) {
+        let shortage = self.slot_pools().iter().find_map(|pool| pool.take_shortage());
+        let fds_per_task = self.commands.has_jobs().then_some(FDS_PER_ATTEMPT);
+        let (capacity, reason) = self.capacity_estimator.estimate(self.slots, fds_per_task, running, shortage);
+        self.slot_pools().iter().for_each(|pool| pool.set_max_threads(capacity));
+        (capacity, reason)
     }
 
-    /// Sets the time, counted from the machine's boot, after which nothing begins.
-    pub(super) fn set_until(&self, until: Option<Duration>) {
-        self.crews().iter().for_each(|crew| crew.set_until(until));
-        self.processes.services.set_until(until);
+    /// Sets the system uptime after which no attempt starts.
+    pub(super) fn set_start_deadline(&self, deadline: Option<Duration>) {
+        self.slot_pools().iter().for_each(|pool| pool.set_start_deadline(deadline));
+        self.commands.service_pool.set_start_deadline(deadline);
     }
 
-    /// Notes what a job's tasks share. True: this is the first job of commands, which need more room than computations.
-    pub(super) fn prepare(&mut self, job: JobId, work: Work) -> bool {
-        let had_commands = self.processes.has_jobs();
-        match work {
-            Work::Kernel { name, params, timeout_ms } => self.pool.prepare(job, &name, &params, timeout_ms),
-            Work::Command(spec) => self.processes.prepare(job, spec),
-        }
-        self.processes.has_jobs() != had_commands
-    }
-
-    /// Starts an attempt; a computation begins when the pool's threads are [roused](Crew::rouse). After an error nothing more is heard of it.
-    pub(super) fn start(&mut self, start: Start) -> Result<(), Outcome> {
-        let Start { attempt, task, tried, part, staged, waits } = start;
-        match part {
-            Part::Command(command) => {
-                self.processes.start(AttemptKey { task, attempt }, tried, *command, staged, waits)?;
+    /// Registers a job with its executor.
+    ///
+    /// Returns true for the first command job, which may lower the capacity: commands need more resources than kernel
+    /// tasks.
+    pub(super) fn register_job(&mut self, job: JobId, payload: JobPayload) -> bool {
+        let had_commands = self.commands.has_jobs();
+        match payload {
+            JobPayload::Kernel { name, params, timeout_ms } => {
+                self.kernels.register_job(job, &name, &params, timeout_ms);
             }
-            Part::OfJob => self.pool.start(attempt, task.job, task.index, None),
-            Part::Run { params, index } => self.pool.start(attempt, task.job, index, Some(&params)),
+            JobPayload::Command(spec) => self.commands.register_job(job, spec),
+        }
+        self.commands.has_jobs() != had_commands
+    }
+
+    /// Submits an attempt to its executor. If this fails, no events follow for the attempt.
+    ///
+    /// After submitting kernel tasks, the caller must call [`SlotPool::wake_all`].
+    pub(super) fn start(&mut self, start: PendingStart) -> Result<(), AttemptOutcome> {
+        let PendingStart { attempt, task, attempt_count, payload, inputs, waits_for_slot } = start;
+        match payload {
+            TaskPayload::Command(command) => {
+                self.commands.start(AttemptKey { task, attempt }, attempt_count, *command, inputs, waits_for_slot)?;
+            }
+            TaskPayload::JobKernel => self.kernels.start(attempt, task.job, task.index, None),
+            TaskPayload::KernelRun { params, index } => self.kernels.start(attempt, task.job, index, Some(&params)),
         }
         Ok(())
     }
 
-    /// Withdraws a command that waits for a slot. Computations cannot be withdrawn.
+    /// Withdraws a command that is waiting for a slot, and returns true on success. Kernel tasks cannot be withdrawn.
     pub(super) fn withdraw(&mut self, attempt: AttemptId) -> bool {
-        self.processes.has(attempt) && self.processes.withdraw(attempt)
+        self.commands.contains(attempt) && self.commands.withdraw(attempt)
     }
 
     pub(super) fn stop(&mut self, attempt: AttemptId) {
-        if self.processes.has(attempt) {
-            self.processes.stop(attempt);
+        if self.commands.contains(attempt) {
+            self.commands.stop(attempt);
         } else {
-            self.pool.stop(attempt);
+            self.kernels.stop(attempt);
         }
     }
 
-    pub(super) fn ended(&mut self, attempt: AttemptId) {
-        if self.processes.has(attempt) {
-            self.processes.ended(attempt);
+    pub(super) fn on_finished(&mut self, attempt: AttemptId) {
+        if self.commands.contains(attempt) {
+            self.commands.on_finished(attempt);
         } else {
-            self.pool.ended(attempt);
+            self.kernels.on_finished(attempt);
         }
     }
 
-    /// Returns how long news of attempts may wait for more.
-    pub(super) fn gathering(&self) -> Duration {
-        if self.processes.crew.backlog().has_more() {
-            GATHERING_SPAN
-        } else if self.pool.crew.backlog().has_more() {
-            SHORT_GATHERING_SPAN
+    /// Returns how long the event loop may delay events in order to batch them.
+    pub(super) fn batching_delay(&self) -> Duration {
+        if self.commands.task_pool.backlog().has_queued_work() {
+            COMMAND_BATCHING_DELAY
+        } else if self.kernels.slot_pool.backlog().has_queued_work() {
+            KERNEL_BATCHING_DELAY
         } else {
             Duration::ZERO
         }
     }
 
-    /// Does what is due now and then.
-    pub(super) fn look_around(&self) {
-        self.pool.look_around();
-        self.processes.look_around();
+    /// Performs the periodic maintenance of both executors.
+    pub(super) fn run_maintenance(&self) {
+        self.kernels.run_maintenance();
+        self.commands.run_maintenance();
     }
 
-    /// Gives up attempts for which there is no room at all, and returns their outcomes. None of them had begun.
-    pub(super) fn give_up(&self) -> Vec<(AttemptId, Outcome)> {
-        let mut given_up = self.pool.give_up(&self.host.name);
-        given_up.extend(self.processes.crew.give_up(&self.host.name));
-        given_up.extend(self.processes.services.give_up(&self.host.name));
-        given_up
+    /// Removes the queued attempts that have waited too long for system resources, and returns their outcomes.
+    pub(super) fn take_starved(&self) -> Vec<(AttemptId, AttemptOutcome)> {
+        let mut starved = self.kernels.take_starved(&self.host.name);
+        starved.extend(self.commands.task_pool.take_starved(&self.host.name));
+        starved.extend(self.commands.service_pool.take_starved(&self.host.name));
+        starved
     }
 }

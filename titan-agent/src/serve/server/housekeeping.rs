@@ -1,5 +1,5 @@
-//! The server's periodic work: it checks timeouts, measures the host's load and capacity, and passes the lease on to the
-//! watcher and the executors.
+//! The server's periodic work: checking timeouts, measuring the host's load and capacity, and propagating the lease to
+//! the watcher and the executors.
 
 use std::time::{Duration, Instant};
 
@@ -8,91 +8,94 @@ use titan_platform::tree;
 use titan_proto::message::ToManager;
 use titan_proto::time::Timestamp;
 
-use super::Server;
+use super::AgentServer;
 use super::executors::Executors;
-use crate::core::{Computed, Event};
+use crate::core::{AgentEvent, AttemptCompletion};
 use crate::executor::AttemptEvent;
+use crate::serve::connection::ConnectionPhase;
 use crate::serve::error::ServeError;
-use crate::serve::line::Stage;
 
-/// Time between two reports of the load.
-const LOAD_SPAN: Duration = Duration::from_secs(1);
-/// Time between two looks for how many tasks there is room.
-const ROOM_SPAN: Duration = Duration::from_secs(1);
+const LOAD_REPORT_INTERVAL: Duration = Duration::from_secs(1);
+const CAPACITY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-impl Server {
-    /// Does what is due now and then, whatever happens.
-    pub(super) fn look_around(&mut self) -> Result<(), ServeError> {
+impl AgentServer {
+    /// Performs the periodic checks. Called on every tick.
+    pub(super) fn run_housekeeping(&mut self) -> Result<(), ServeError> {
         crate::suspension::tick();
         tree::reap_orphans();
         if let Some(executors) = &self.executors {
-            executors.look_around();
+            executors.run_maintenance();
         }
-        if self.now().since(self.last_room) >= ROOM_SPAN {
-            self.look_for_room()?;
+        if self.now().since(self.capacity_checked_at) >= CAPACITY_CHECK_INTERVAL {
+            self.check_capacity()?;
         }
-        self.tell_lease();
-        self.bound_begins();
-        if rustix::process::getppid() != self.parent {
+        self.report_lease();
+        self.update_start_deadline();
+        if rustix::process::getppid() != self.watcher_pid {
             return Err(ServeError::WatcherExited);
         }
-        if self.reports_load && self.now().since(self.last_load) >= LOAD_SPAN {
+        if self.reports_load && self.now().since(self.load_reported_at) >= LOAD_REPORT_INTERVAL {
             self.report_load();
         }
-        let is_overdue = |stage: &Stage| matches!(stage, Stage::Greeting { by, .. } if Instant::now() > *by);
-        if self.line.as_ref().is_some_and(|line| is_overdue(&line.stage)) {
-            return self.refuse(ServeError::HandshakeTimeout);
+        let handshake_timed_out = |phase: &ConnectionPhase| matches!(phase, ConnectionPhase::Handshaking { deadline, .. } if Instant::now() > *deadline);
+        if self.connection.as_ref().is_some_and(|connection| handshake_timed_out(&connection.phase)) {
+            return self.reject_connection(ServeError::HandshakeTimeout);
         }
-        if self.current.is_none() && self.line.is_none() && Instant::now() > self.alone_until {
+        if self.manager_session.is_none()
+            && self.connection.is_none()
+            && Instant::now() > self.first_connection_deadline
+        {
             return Err(ServeError::ConnectTimeout);
         }
         Ok(())
     }
 
-    /// Ends attempts for which there is no room at all. True: there were some.
-    pub(super) fn give_up(&mut self) -> Result<bool, ServeError> {
-        let given_up = self.executors.as_ref().map(Executors::give_up).unwrap_or_default();
-        let has_some = !given_up.is_empty();
-        for (attempt, outcome) in given_up {
-            self.on_attempt(attempt, AttemptEvent::Ended(Computed::ended(outcome)))?;
+    /// Fails the attempts that have waited too long for system resources. Returns true if there were any.
+    pub(super) fn fail_starved_attempts(&mut self) -> Result<bool, ServeError> {
+        let starved = self.executors.as_ref().map(Executors::take_starved).unwrap_or_default();
+        let any_starved = !starved.is_empty();
+        for (attempt, outcome) in starved {
+            self.on_attempt_event(attempt, AttemptEvent::Finished(AttemptCompletion::without_process(outcome)))?;
         }
-        Ok(has_some)
+        Ok(any_starved)
     }
 
-    /// Looks for how many tasks there is room. That changes with everything that runs here.
-    pub(super) fn look_for_room(&mut self) -> Result<(), ServeError> {
-        self.last_room = self.now();
-        let running = self.agent.running() as u32;
+    /// Re-estimates the host's capacity, which depends on everything else that runs on the host.
+    pub(super) fn check_capacity(&mut self) -> Result<(), ServeError> {
+        self.capacity_checked_at = self.now();
+        let running = self.agent.running_count() as u32;
         let Some(executors) = &mut self.executors else { return Ok(()) };
-        let (tasks, reason) = executors.look_for_room(running);
-        self.decide(Event::Room { tasks, reason })
+        let (capacity, reason) = executors.update_capacity(running);
+        self.drive_agent(AgentEvent::CapacityMeasured { capacity, reason })
     }
 
-    pub(super) fn tell_lease(&mut self) {
-        let held = self.agent.lease();
+    /// Reports the lease to the watcher if it has changed since the last report.
+    pub(super) fn report_lease(&mut self) {
+        let (renewed_at, lease) = self.agent.lease();
         let now = self.now();
-        if let Some(teller) = &mut self.teller
-            && held != self.told
+        if let Some(reporter) = &mut self.lease_reporter
+            && (renewed_at, lease) != self.reported_lease
         {
-            teller.tell((!held.1.is_zero()).then(|| held.1.saturating_sub(now.since(held.0))));
-            self.told = held;
+            reporter.report((!lease.is_zero()).then(|| lease.saturating_sub(now.since(renewed_at))));
+            self.reported_lease = (renewed_at, lease);
         }
     }
 
-    /// Keeps attempts that wait for a slot from beginning when the lease is over, however late this thread notices that.
-    pub(super) fn bound_begins(&self) {
-        let (heard, lease) = self.agent.lease();
-        let end = self.begun + (heard + lease).since(Timestamp::default());
-        let until = (!lease.is_zero()).then_some(end);
+    /// Passes the lease's expiry to the executors, so that no waiting attempt starts after it even if the event loop is
+    /// delayed.
+    pub(super) fn update_start_deadline(&self) {
+        let (renewed_at, lease) = self.agent.lease();
+        let expiry = self.start_uptime + (renewed_at + lease).since(Timestamp::default());
+        let deadline = (!lease.is_zero()).then_some(expiry);
         if let Some(executors) = &self.executors {
-            executors.set_until(until);
+            executors.set_start_deadline(deadline);
         }
     }
 
     pub(super) fn report_load(&mut self) {
-        self.last_load = self.now();
-        let measured = load_average().and_then(|average| Ok(((average * 100.0) as u32, available_memory_bytes()?)));
-        let (load_hundredths, free_memory_bytes) = measured.unwrap_or_else(|error| {
+        self.load_reported_at = self.now();
+        let measurement = load_average().and_then(|average| Ok(((average * 100.0) as u32, available_memory_bytes()?)));
+        let (load_hundredths, free_memory_bytes) = measurement.unwrap_or_else(|error| {
             self.reports_load = false;
             let text = format!("limits on load and free memory are not enforced: cannot measure them: {error}");
             self.send(&ToManager::Warning { text });

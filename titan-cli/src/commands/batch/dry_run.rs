@@ -1,58 +1,75 @@
-//! `titan batch --dry-run`.
+//! `titan batch --dry-run`: prints each task as a shell command.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use titan_config::pattern::shell;
-use titan_config::text::counted;
-use titan_engine::tasks::command::{command_line, files};
-use titan_engine::tasks::kernels::KernelRuns;
-use titan_engine::tasks::spec::{ReadyJob, ReadyTasks};
-use titan_spec::batch::{Batch, Job, Values};
+use titan_config::templates::shell;
+use titan_config::text::pluralize;
+use titan_engine::tasks::command::{command_line, task_files};
+use titan_engine::tasks::kernel_array::KernelArray;
+use titan_engine::tasks::spec::{PreparedJob, PreparedTasks};
+use titan_spec::batch::{Batch, Job, JobValues};
 
-use crate::commands::dry_run::{MAX_LOOKED_AT, print_task, show_inputs, show_place, show_shared, when_again};
-use crate::exit::{self, Failure};
-use crate::tell::{print, to_stderr};
+use crate::commands::dry_run::{
+    MAX_INSPECTED_TASKS, describe_rerun_policy, print_hosts, print_input_summary, print_shared_inputs, print_task,
+};
+use crate::exit::{self, CliError};
+use crate::stdio::{print, print_stderr};
 
-pub(super) fn dry_run(batch: &Batch) -> Result<u8, Failure> {
-    show_place(batch);
+pub(super) fn print_tasks(batch: &Batch) -> Result<u8, CliError> {
+    print_hosts(batch);
     for job in &batch.jobs {
-        let ready = ReadyJob::new(batch, job, Path::new(""))?;
-        let count = ready.spec.tasks / ready.spec.group.max(1);
-        let waits: Vec<&str> = job.after.iter().map(|after| batch.jobs[after.job.0 as usize].name.as_str()).collect();
-        let waits = if waits.is_empty() { String::new() } else { format!(", after {}", waits.join(", ")) };
-        let tasks = counted(u64::from(count), "task");
-        to_stderr(&format!("  {}: {tasks}{waits}; {}", job.name, when_again(ready.spec.rerun)));
-        show_shared(batch, job)?;
-        for index in 0..count {
-            match &ready.tasks {
-                ReadyTasks::Kernels(runs) => show_run(runs, index)?,
-                _ => show_task(batch, job, index)?,
+        let prepared = PreparedJob::new(batch, job, Path::new(""))?;
+        let task_count = prepared.spec.task_count / prepared.spec.group_size.max(1);
+        let dependency_names: Vec<&str> =
+            job.dependencies.iter().map(|dependency| batch.jobs[dependency.job.0 as usize].name.as_str()).collect();
+        let after_suffix = if dependency_names.is_empty() {
+            String::new()
+        } else {
+            format!(", after {}", dependency_names.join(", "))
+        };
+        let tasks_label = pluralize(u64::from(task_count), "task");
+        print_stderr(&format!(
+            "  {}: {tasks_label}{after_suffix}; {}",
+            job.name,
+            describe_rerun_policy(prepared.spec.rerun)
+        ));
+        print_shared_inputs(batch, job)?;
+        for index in 0..task_count {
+            match &prepared.tasks {
+                PreparedTasks::KernelArray(kernel_array) => print_kernel_task(kernel_array, index)?,
+                _ => print_command_task(batch, job, index)?,
             }
         }
     }
     Ok(exit::SUCCESS)
 }
 
-fn show_run(runs: &KernelRuns, index: u32) -> Result<(), Failure> {
-    let mut words = vec![b"titan".to_vec(), b"run".to_vec(), runs.kernel().as_bytes().to_vec()];
-    for (name, value) in runs.options(index) {
-        words.extend([format!("--{name}").into_bytes(), value.into_bytes()]);
+/// Prints the `titan run` command that is equivalent to a kernel task.
+fn print_kernel_task(kernel_array: &KernelArray, index: u32) -> Result<(), CliError> {
+    let mut args = vec![b"titan".to_vec(), b"run".to_vec(), kernel_array.kernel_name().as_bytes().to_vec()];
+    for (name, value) in kernel_array.options(index) {
+        args.extend([format!("--{name}").into_bytes(), value.into_bytes()]);
     }
-    let target = runs.target(index).as_os_str().as_bytes().to_vec();
-    words.extend([format!("--{}", runs.output().name).into_bytes(), target]);
-    print([&shell::for_paste(&words)[..], b"\n"].concat()).map(drop)
+    let output_path = kernel_array.output_path(index).as_os_str().as_bytes().to_vec();
+    args.extend([format!("--{}", kernel_array.output_spec().name).into_bytes(), output_path]);
+    print([&shell::join_quoted(&args)[..], b"\n"].concat()).map(drop)
 }
 
-fn show_task(batch: &Batch, job: &Job, index: u32) -> Result<(), Failure> {
-    let Values::Array(array) = &job.values else { return Ok(()) };
+fn print_command_task(batch: &Batch, job: &Job, index: u32) -> Result<(), CliError> {
+    let JobValues::Array(array) = &job.values else { return Ok(()) };
     let values = array.values(index);
-    let number = u64::from(array.position(index)) + 1;
-    let files = files(job, &values, number, true).unwrap_or_default();
-    print_task(&command_line(job, &values, number), &files)?;
-    let number = u64::from(index) + 1;
-    if number <= MAX_LOOKED_AT {
-        show_inputs(&format!("    task {number}"), &batch.root, &files.inputs, !job.after.is_empty());
+    let sequence_number = u64::from(array.position(index)) + 1;
+    let files = task_files(job, &values, sequence_number, true).unwrap_or_default();
+    print_task(&command_line(job, &values, sequence_number), &files)?;
+    let task_number = u64::from(index) + 1;
+    if task_number <= MAX_INSPECTED_TASKS {
+        print_input_summary(
+            &format!("    task {task_number}"),
+            &batch.root,
+            &files.inputs,
+            !job.dependencies.is_empty(),
+        );
     }
     Ok(())
 }

@@ -1,27 +1,27 @@
-//! `titan batch FILE.toml`: runs jobs of commands and kernels that wait for each other.
+//! `titan batch`: runs the jobs of a batch file in dependency order.
 
 mod dry_run;
 
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use titan_config::text::counted;
-use titan_engine::tasks::kernels::KernelRuns;
-use titan_lifecycle::batch_file::{self, FileRequest};
+use titan_config::text::pluralize;
+use titan_engine::tasks::kernel_array::KernelArray;
+use titan_lifecycle::batch_file::{self, BatchFileRequest};
 use titan_lifecycle::{BatchHandle, NewBatch, StartOptions};
-use titan_spec::batch::{Batch, Job, Kind, Run, Values};
-use titan_spec::batch_file::Surroundings;
-use titan_store::{Store, lock};
+use titan_spec::batch::{Batch, BatchKind, Job, JobValues, RunSpec};
+use titan_spec::batch_file::BatchFileContext;
+use titan_store::{BatchStore, lock};
 
 use super::frontend;
 use crate::background;
-use crate::exit::{self, Failure};
+use crate::exit::{self, CliError};
 use crate::options::CommonOptions;
-use crate::tell::{print, to_stderr};
+use crate::stdio::{print, print_stderr};
 
 /// Run the jobs in a batch file: commands, kernels and services with dependencies
 #[derive(Debug, Args)]
-#[command(after_help = BATCH_EXAMPLES, after_long_help = format!("{BATCH_EXAMPLES}\n\n{}", exit::CODES_HELP))]
+#[command(after_help = BATCH_EXAMPLES, after_long_help = format!("{BATCH_EXAMPLES}\n\n{}", exit::EXIT_CODES_HELP))]
 pub(crate) struct BatchArgs {
     /// Batch file (TOML)
     #[arg(value_name = "FILE")]
@@ -67,93 +67,102 @@ Example batch file (see docs/reference/batch-file.md for all keys):
   inputs = [\"{file}\"]
   outputs = [\"{file}.gz\"]";
 
-pub(crate) fn run(args: &BatchArgs) -> Result<u8, Failure> {
+pub(crate) fn run(args: &BatchArgs) -> Result<u8, CliError> {
     if (args.check || args.dry_run) && args.common.noise.json {
         let hint = "remove --json; --dry-run and --check print plain text";
-        return Err(Failure::hinted(exit::USAGE, "--json cannot be used with --dry-run or --check", hint));
+        return Err(CliError::with_hint(exit::USAGE, "--json cannot be used with --dry-run or --check", hint));
     }
-    let batch = batch_to_run(args)?;
+    let batch = build_batch(args)?;
     if args.check {
         let (services, jobs): (Vec<&Job>, Vec<&Job>) = batch.jobs.iter().partition(|job| job.service.is_some());
-        let tasks = jobs.iter().copied().map(tasks_of).sum::<Result<u64, titan_config::Error>>()?;
-        let there = counted(jobs.len() as u64, "job");
-        let tasks = counted(tasks, "task");
-        let beside = match services.len() {
+        let task_count = jobs.iter().copied().map(count_tasks).sum::<Result<u64, titan_config::Error>>()?;
+        let jobs_label = pluralize(jobs.len() as u64, "job");
+        let tasks_label = pluralize(task_count, "task");
+        let services_prefix = match services.len() {
             0 => String::new(),
-            services => format!("{}, ", counted(services as u64, "service")),
+            count => format!("{}, ", pluralize(count as u64, "service")),
         };
-        to_stderr(&format!("{}: {beside}{there}, {tasks}, no errors", args.file.display()));
+        print_stderr(&format!("{}: {services_prefix}{jobs_label}, {tasks_label}, no errors", args.file.display()));
         return Ok(exit::SUCCESS);
     }
     if args.dry_run {
-        return dry_run::dry_run(&batch);
+        return dry_run::print_tasks(&batch);
     }
-    if args.reuse && background::handed_to().is_some() {
+    if args.reuse && background::handover_placement().is_some() {
         let hint = "add --managers local to manage the batch on the local machine, or remove --reuse";
-        return Err(Failure::hinted(
+        return Err(CliError::with_hint(
             exit::USAGE,
             "--reuse is not supported when remote hosts manage a detached batch",
             hint,
         ));
     }
-    let options = StartOptions { suggests_reuse: !args.fresh, ..frontend::start_options(&args.common.state) };
+    let options = StartOptions { suggest_reuse: !args.fresh, ..frontend::start_options(&args.common.state) };
     Ok(crate::batch::run(NewBatch::create(batch, options, frontend::terminal())?.open()?, &args.common.state)?)
 }
 
-/// Updates the services of the file, if a batch is running them. Returns the exit code if so.
-pub(super) fn update_services(args: &BatchArgs) -> Result<Option<u8>, Failure> {
+/// Updates the batch file's services if an existing batch is already running them, and returns the exit code.
+///
+/// Returns `None` if there is nothing to update, in which case the caller starts a new batch.
+pub(super) fn update_services(args: &BatchArgs) -> Result<Option<u8>, CliError> {
     if args.check || args.dry_run || args.only.is_some() {
         return Ok(None);
     }
-    let batch = batch_to_run(args)?;
-    let store = Store::find(args.common.state.batch_dir.as_deref())?;
-    let Some(running) = BatchHandle::update_services(&batch, &store, &frontend::terminal())? else { return Ok(None) };
-    let running = running.stored;
-    print(format!("{}\n", running.id))?;
-    if !batch.printing.verbosity.is_quiet() {
-        to_stderr(&format!(
+    let batch = build_batch(args)?;
+    let store = BatchStore::locate(args.common.state.batch_dir.as_deref())?;
+    let Some(running_batch) = BatchHandle::update_services(&batch, &store, &frontend::terminal())? else {
+        return Ok(None);
+    };
+    let running_batch = running_batch.stored;
+    print(format!("{}\n", running_batch.id))?;
+    if !batch.output.verbosity.is_quiet() {
+        print_stderr(&format!(
             "titan: batch {} is already running these services; updating the changed services one replica at a time\n  \
              follow the progress:  {}",
-            running.id,
-            running.command("status -f")
+            running_batch.id,
+            running_batch.command("status -f")
         ));
-        if let Some(holder) = lock::holder(&running.path).filter(|_| !background::is_detached(&running)) {
-            let cancel = running.command("cancel");
-            to_stderr(&format!(
+        if let Some(holder) =
+            lock::batch_holder(&running_batch.path).filter(|_| !background::is_detached(&running_batch))
+        {
+            let cancel_command = running_batch.command("cancel");
+            print_stderr(&format!(
                 "  the services were started without --detach, so they will stop when {holder} exits; to start over, \
-                 run: {cancel}"
+                 run: {cancel_command}"
             ));
         }
     }
     Ok(Some(exit::SUCCESS))
 }
 
-fn batch_to_run(args: &BatchArgs) -> Result<Batch, Failure> {
-    let batch = args.common.new_batch("", Kind::Command)?;
-    let surroundings = Surroundings::of(&batch.cluster);
-    load(args, &args.file, batch, surroundings)
+fn build_batch(args: &BatchArgs) -> Result<Batch, CliError> {
+    let batch = args.common.new_batch("", BatchKind::Command)?;
+    let context = BatchFileContext::for_cluster(&batch.cluster);
+    load(args, &args.file, batch, context)
 }
 
-/// Fills a batch with the jobs of the file at this path.
+/// Adds the jobs from the batch file at `path` to `batch`.
 pub(super) fn load(
     args: &BatchArgs,
     path: &Path,
     mut batch: Batch,
-    surroundings: Surroundings,
-) -> Result<Batch, Failure> {
-    batch.rules.reuses = args.reuse;
-    // With JSON, stdout has nothing but the summary.
-    if batch.printing.json {
-        batch.printing.tasks.mute();
+    context: BatchFileContext,
+) -> Result<Batch, CliError> {
+    batch.settings.reuse_results = args.reuse;
+    // With `--json`, stdout must contain only the summary.
+    if batch.output.json {
+        batch.output.mode.mute();
     }
-    let surroundings = Surroundings { yes: args.yes, ..surroundings };
-    Ok(batch_file::load(batch, &FileRequest { path, shown: &args.file, only: args.only.as_deref(), surroundings })?)
+    let context = BatchFileContext { allows_large_jobs: args.yes, ..context };
+    Ok(batch_file::load(
+        batch,
+        &BatchFileRequest { path, display_path: &args.file, only: args.only.as_deref(), context },
+    )?)
 }
 
-fn tasks_of(job: &Job) -> Result<u64, titan_config::Error> {
+fn count_tasks(job: &Job) -> Result<u64, titan_config::Error> {
     match (&job.run, &job.values) {
-        (Run::Kernels { .. }, _) => KernelRuns::new(job).map(|runs| runs.tasks().into()),
-        (_, Values::Array(array)) => Ok(array.count()),
+        (RunSpec::KernelPerTask { .. }, _) => KernelArray::new(job).map(|array| array.task_count().into()),
+        (_, JobValues::Array(array)) => Ok(array.count()),
         _ => Ok(1),
     }
 }

@@ -1,56 +1,73 @@
-//! The output of a task's attempts that did not complete.
+//! Prints the output of attempts that did not complete.
 
 use titan_collections::SortedMap;
 use titan_config::text::printable;
-use titan_manager::journal::{Aside, Entry};
-use titan_manager::{HostId, Record};
-use titan_proto::capture::Splitter;
+use titan_manager::journal::{JournalEntry, TimelineEvent};
+use titan_manager::{HostId, ManagerRecord};
+use titan_proto::capture::RecordSplitter;
 use titan_proto::id::{AttemptId, TaskId};
-use titan_store::live::Live;
-use titan_store::spool::kept;
+use titan_store::progress::BatchProgress;
+use titan_store::spool::retained_output;
 use titan_store::view;
 
-use super::events::Names;
-use super::{Source, Tail};
-use crate::exit::Failure;
+use super::events::EventDecoder;
+use super::{LogSource, TaskOutputTail};
+use crate::exit::CliError;
 
-/// Prints the output of the last attempts that were retried, interrupted or lost. Returns false if there is none.
-pub(super) fn print(source: &Source, task: TaskId, max_attempts: usize, json: bool) -> Result<bool, Failure> {
-    let batch = source.seen();
-    let mut names = Names::default();
-    let mut ended = None;
-    let mut hosts: SortedMap<AttemptId, HostId> = SortedMap::new();
-    view::read(&batch.path, |entry| {
-        names.take(&entry);
+/// Prints the output of the last `max_attempts` attempts that were retried, interrupted or lost.
+///
+/// Returns `false` if none of those attempts has any output.
+pub(super) fn print_incomplete(
+    source: &LogSource,
+    task: TaskId,
+    max_attempts: usize,
+    json: bool,
+) -> Result<bool, CliError> {
+    let batch = source.readable_batch();
+    let mut decoder = EventDecoder::default();
+    let mut final_attempt = None;
+    let mut attempt_hosts: SortedMap<AttemptId, HostId> = SortedMap::new();
+    view::read_journal(&batch.path, |entry| {
+        decoder.apply(&entry);
         match entry {
-            Entry::Manager { record: Record::Given { task: of, attempt, host }, .. }
-            | Entry::Aside {
-                aside:
-                    Aside::InVain { task: of, attempt, host, .. } | Aside::LeftRunning { task: of, attempt, host, .. },
+            JournalEntry::Manager {
+                record: ManagerRecord::AttemptAssigned { task: attempt_task, attempt, host },
                 ..
-            } if of == task => drop(hosts.insert(attempt, host)),
-            Entry::Manager { record: Record::Ended { end, .. }, .. } if end.task == task => {
-                ended = end.attempt.filter(|_| end.has_result);
             }
-            Entry::Reopened { task: reopened } if reopened == task => ended = None,
+            | JournalEntry::Timeline {
+                event:
+                    TimelineEvent::AttemptWasted { task: attempt_task, attempt, host, .. }
+                    | TimelineEvent::AttemptOrphaned { task: attempt_task, attempt, host, .. },
+                ..
+            } if attempt_task == task => drop(attempt_hosts.insert(attempt, host)),
+            JournalEntry::Manager { record: ManagerRecord::TaskFinished { outcome, .. }, .. }
+                if outcome.task == task =>
+            {
+                final_attempt = outcome.attempt.filter(|_| outcome.has_result);
+            }
+            JournalEntry::Reopened { task: reopened_task } if reopened_task == task => final_attempt = None,
             _ => {}
         }
     })?;
-    let running = Live::read(&batch.path).filter(|_| source.is_running()).unwrap_or_default().workers;
+    let workers = BatchProgress::read(&batch.path).filter(|_| source.is_running()).unwrap_or_default().workers;
     let is_running = |attempt: &AttemptId| {
-        running.iter().flat_map(|worker| &worker.running).any(|it| it.attempt == attempt.to_string())
+        workers.iter().flat_map(|worker| &worker.running).any(|running| running.attempt == attempt.to_string())
     };
-    let attempts = hosts.iter().filter(|(attempt, _)| Some(**attempt) != ended && !is_running(attempt));
-    let open = |attempt| {
-        kept::open_discarded(&batch.path, attempt).or_else(|| kept::open_discarded(&source.batch.path, attempt))
+    let incomplete_attempts =
+        attempt_hosts.iter().filter(|(attempt, _)| Some(**attempt) != final_attempt && !is_running(attempt));
+    let open_output = |attempt| {
+        retained_output::open_discarded(&batch.path, attempt)
+            .or_else(|| retained_output::open_discarded(&source.batch.path, attempt))
     };
-    let outputs: Vec<_> = attempts.filter_map(|(attempt, host)| Some((attempt, host.0, open(*attempt)?))).collect();
+    let outputs: Vec<_> =
+        incomplete_attempts.filter_map(|(attempt, host)| Some((attempt, host.0, open_output(*attempt)?))).collect();
     let has_output = !outputs.is_empty();
-    let skipped = outputs.len().saturating_sub(max_attempts);
-    for (attempt, host, file) in outputs.into_iter().skip(skipped) {
-        let host = printable(&names.host(host).unwrap_or_default());
-        crate::tell::to_stderr(&format!("titan: output of attempt {attempt} on {host}, which did not complete:"));
-        Tail { file, splitter: Splitter::default(), told: [0, 0], to_skip: [0, 0] }.tell(json, task)?;
+    let skip_count = outputs.len().saturating_sub(max_attempts);
+    for (attempt, host, file) in outputs.into_iter().skip(skip_count) {
+        let host = printable(&decoder.host_name(host).unwrap_or_default());
+        crate::stdio::print_stderr(&format!("titan: output of attempt {attempt} on {host}, which did not complete:"));
+        TaskOutputTail { file, splitter: RecordSplitter::default(), read_bytes: [0, 0], skip_bytes: [0, 0] }
+            .print_new_output(json, task)?;
     }
     Ok(has_output)
 }

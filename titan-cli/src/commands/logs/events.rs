@@ -8,79 +8,86 @@ use serde_json::{Value, json};
 use titan_collections::SortedMap;
 use titan_config::text::printable;
 use titan_config::units::human_duration;
-use titan_engine::json::line;
-use titan_manager::journal::{Boot, Entry, JobName};
-use titan_manager::{Lifecycle, Record, TaskEnd};
+use titan_engine::json::format_line;
+use titan_manager::journal::{BootId, JobName, JournalEntry};
+use titan_manager::{ManagerRecord, TaskLifecycle, TaskOutcome};
 use titan_proto::id::{AttemptId, TaskId};
 use titan_store::view;
-use titan_store::view::label;
+use titan_store::view::task_label;
 
-use super::{LogsArgs, Source};
-use crate::commands::status::time;
-use crate::exit::{self, Failure};
+use super::{LogSource, LogsArgs};
+use crate::commands::status::timestamp_json;
+use crate::exit::{self, CliError};
 use crate::progress::describe_control;
-use crate::signals::Signals;
+use crate::signals::SignalListener;
 
-/// Prints the events so far; with `-f` also new ones, until the batch ends.
-pub(super) async fn print(args: &LogsArgs, mut source: Source) -> Result<u8, Failure> {
-    let mut signals = Signals::listen()?;
-    // Events are recognised by content, not by position: `titan attach` replaces the hosts' journal with a local one that has other entries.
+/// Prints the batch's events. With `--follow`, keeps printing until the batch finishes.
+pub(super) async fn print_events(args: &LogsArgs, mut source: LogSource) -> Result<u8, CliError> {
+    let mut signals = SignalListener::install()?;
+    // Deduplicate events by content rather than by position, because `titan attach` replaces the hosts' journal with a
+    // local one that has different entries.
     let hasher = RandomState::new();
-    let mut printed = HashSet::<u64>::new();
+    let mut printed_keys = HashSet::<u64>::new();
     let mut was_running = true;
     loop {
         let is_running = source.is_running();
-        let batch = source.seen();
-        let mut names = Names::default();
+        let batch = source.readable_batch();
+        let mut decoder = EventDecoder::default();
         let mut lines = String::new();
-        let mut new = Vec::new();
-        let mut has_end = false;
-        view::read(&batch.path, |entry| {
-            let event = names.event(&entry);
-            names.take(&entry);
+        let mut new_keys = Vec::new();
+        let mut has_final_exit = false;
+        view::read_journal(&batch.path, |entry| {
+            let event = decoder.decode(&entry);
+            decoder.apply(&entry);
             if let Some(event) = event {
-                has_end = matches!(entry, Entry::Ended { is_final: true, .. });
+                has_final_exit = matches!(entry, JournalEntry::ManagerExited { is_final: true, .. });
                 let key = match &entry {
-                    // The two journals may have different times for the end of a task with output files.
-                    Entry::Manager { record: Record::Ended { end, .. }, .. } if end.has_result => {
-                        hasher.hash_one((event.kind, end.task, end.attempt))
+                    // For a task with output files, the finish time may differ between the two journals, so leave it
+                    // out of the key.
+                    JournalEntry::Manager { record: ManagerRecord::TaskFinished { outcome, .. }, .. }
+                        if outcome.has_result =>
+                    {
+                        hasher.hash_one((event.kind, outcome.task, outcome.attempt))
                     }
-                    _ => hasher.hash_one((event.at_ms, event.kind, &event.label, &event.host, &event.what)),
+                    _ => hasher.hash_one((event.at_ms, event.kind, &event.label, &event.host, &event.description)),
                 };
-                if !printed.contains(&key) {
-                    new.push(key);
-                    lines.push_str(&if args.json { line("event", event.json()) } else { event.text() });
+                if !printed_keys.contains(&key) {
+                    new_keys.push(key);
+                    lines.push_str(&if args.json { format_line("event", event.to_json()) } else { event.to_text() });
                     lines.push('\n');
                 }
             }
         })?;
-        printed.extend(new);
-        crate::tell::print(lines)?;
-        // The hosts' status and journal are fetched separately, so either may show the end one request before the other.
-        let expects_more = if source.snapshot.is_some() { !has_end && (is_running || was_running) } else { is_running };
+        printed_keys.extend(new_keys);
+        crate::stdio::print(lines)?;
+        // The status and the journal of a detached batch are fetched separately, so either one may show that the batch
+        // has finished one poll before the other.
+        let expects_more =
+            if source.snapshot.is_some() { !has_final_exit && (is_running || was_running) } else { is_running };
         was_running = is_running;
         if !args.follow || !expects_more {
             return Ok(exit::SUCCESS);
         }
-        if !source.looks_again(&mut signals).await? {
+        if !source.wait_and_refresh(&mut signals).await? {
             return Ok(exit::SUCCESS);
         }
     }
 }
 
-/// Names of jobs and hosts, as far as the journal was read.
+/// Converts journal entries to events, using the job names, host names and assignments from earlier entries.
 #[derive(Default)]
-pub(super) struct Names {
+pub(super) struct EventDecoder {
     jobs: Vec<JobName>,
     hosts: Vec<String>,
-    /// Where the latest manager ran.
-    boot: Option<Boot>,
-    /// Tasks that hosts have, with the attempts and the hosts.
-    given: SortedMap<AttemptId, (TaskId, u32)>,
+    /// Boot ID of the most recent manager.
+    boot_id: Option<BootId>,
+    /// The task and host index of each assigned attempt.
+    assignments: SortedMap<AttemptId, (TaskId, u32)>,
 }
 
+/// One line of the event log.
 #[derive(Default)]
-struct Event {
+struct BatchEvent {
     at_ms: u64,
     task: Option<TaskId>,
     label: Option<String>,
@@ -88,146 +95,164 @@ struct Event {
     host: Option<String>,
     reason: Option<String>,
     seconds: Option<f64>,
-    what: String,
+    description: String,
 }
 
-impl Names {
-    pub(super) fn take(&mut self, entry: &Entry) {
-        if let Entry::Began { hosts, jobs, boot, .. } = entry {
+impl EventDecoder {
+    /// Updates the decoder's state with `entry`.
+    pub(super) fn apply(&mut self, entry: &JournalEntry) {
+        if let JournalEntry::ManagerStarted { hosts, jobs, boot, .. } = entry {
             self.hosts = hosts.clone();
             self.jobs = jobs.clone();
-            self.boot = Some(boot.clone());
+            self.boot_id = Some(boot.clone());
         }
-        if let Entry::HostAdded(host) = entry {
+        if let JournalEntry::HostAdded(host) = entry {
             host.add_to(&mut self.hosts);
         }
-        if let Entry::Manager { record: Record::Given { task, attempt, host }, .. } = entry {
-            self.given.insert(*attempt, (*task, host.0));
+        if let JournalEntry::Manager { record: ManagerRecord::AttemptAssigned { task, attempt, host }, .. } = entry {
+            self.assignments.insert(*attempt, (*task, host.0));
         }
     }
 
-    pub(super) fn host(&self, number: u32) -> Option<String> {
-        self.hosts.get(number as usize).cloned()
+    pub(super) fn host_name(&self, index: u32) -> Option<String> {
+        self.hosts.get(index as usize).cloned()
     }
 
-    fn event(&self, entry: &Entry) -> Option<Event> {
-        let of_batch = |at_ms: u64, kind, what: String| Event { at_ms, kind, what, ..Event::default() };
+    /// Returns the event for `entry`, or `None` if the entry is not shown. Call this before [`Self::apply`].
+    fn decode(&self, entry: &JournalEntry) -> Option<BatchEvent> {
+        let batch_event =
+            |at_ms: u64, kind, description: String| BatchEvent { at_ms, kind, description, ..BatchEvent::default() };
         match entry {
-            Entry::Began { hosts, boot, at_ms, .. } => {
-                let what = match (&self.boot, boot) {
+            JournalEntry::ManagerStarted { hosts, boot, at_ms, .. } => {
+                let status = match (&self.boot_id, boot) {
                     (None, _) => "STARTED",
-                    (Some(Boot::Replicated), Boot::Replicated) => "STARTED (new leader)",
-                    (Some(_), Boot::Replicated) => "STARTED (detached)",
+                    (Some(BootId::Replicated), BootId::Replicated) => "STARTED (new leader)",
+                    (Some(_), BootId::Replicated) => "STARTED (detached)",
                     (Some(_), _) => "STARTED (resumed)",
                 };
-                Some(of_batch(*at_ms, "BEGAN", format!("batch {what} on {}", printable(&hosts.join(", ")))))
+                Some(batch_event(*at_ms, "BEGAN", format!("batch {status} on {}", printable(&hosts.join(", ")))))
             }
-            Entry::Manager { record, at_ms } => self.of_record(record, *at_ms),
-            Entry::Ended { verdict, is_final, at_ms, .. } => {
-                let end = if *is_final { "FINISHED" } else { "STOPPED (resumable)" };
-                let what = format!(
-                    "batch {end}: {} completed, {} failed, {} cancelled",
-                    verdict.completed, verdict.failed, verdict.cancelled
+            JournalEntry::Manager { record, at_ms } => self.decode_record(record, *at_ms),
+            JournalEntry::ManagerExited { completion, is_final, at_ms, .. } => {
+                let status = if *is_final { "FINISHED" } else { "STOPPED (resumable)" };
+                let description = format!(
+                    "batch {status}: {} completed, {} failed, {} cancelled",
+                    completion.completed, completion.failed, completion.cancelled
                 );
-                Some(of_batch(*at_ms, "ENDED", what))
+                Some(batch_event(*at_ms, "ENDED", description))
             }
-            Entry::HostAdded(host) => {
-                let what = format!("added host {}", printable(&host.name));
-                Some(Event { reason: Some(what.clone()), ..of_batch(host.at_ms, "CONTROL", what) })
+            JournalEntry::HostAdded(host) => {
+                let description = format!("added host {}", printable(&host.name));
+                Some(BatchEvent {
+                    reason: Some(description.clone()),
+                    ..batch_event(host.at_ms, "CONTROL", description)
+                })
             }
-            Entry::Taken { .. }
-            | Entry::Identified { .. }
-            | Entry::Reopened { .. }
-            | Entry::Placed { .. }
-            | Entry::Told { .. }
-            | Entry::Downloaded { .. }
-            | Entry::Jobs(_)
-            | Entry::Output(_)
-            | Entry::Changed { .. }
-            | Entry::CancelRequested
-            | Entry::ServiceFiles { .. }
-            | Entry::Aside { .. } => None,
+            JournalEntry::ValuesRead { .. }
+            | JournalEntry::TaskIdentified { .. }
+            | JournalEntry::Reopened { .. }
+            | JournalEntry::FilesCommitted { .. }
+            | JournalEntry::TaskReported { .. }
+            | JournalEntry::Downloaded { .. }
+            | JournalEntry::MoreJobs(_)
+            | JournalEntry::Output(_)
+            | JournalEntry::ServiceUpdated { .. }
+            | JournalEntry::CancelRequested
+            | JournalEntry::ServiceFiles { .. }
+            | JournalEntry::Timeline { .. } => None,
         }
     }
 
-    fn of_record(&self, record: &Record, at_ms: u64) -> Option<Event> {
-        let event = |task: TaskId, kind, host: Option<u32>, reason: Option<&String>, what: String| Event {
-            at_ms,
-            task: Some(task),
-            label: Some(label(&self.jobs, task)),
-            kind,
-            host: host.and_then(|host| self.host(host)),
-            reason: reason.cloned(),
-            seconds: None,
-            what,
-        };
+    fn decode_record(&self, record: &ManagerRecord, at_ms: u64) -> Option<BatchEvent> {
+        let task_event =
+            |task: TaskId, kind, host: Option<u32>, reason: Option<&String>, description: String| BatchEvent {
+                at_ms,
+                task: Some(task),
+                label: Some(task_label(&self.jobs, task)),
+                kind,
+                host: host.and_then(|host| self.host_name(host)),
+                reason: reason.cloned(),
+                seconds: None,
+                description,
+            };
         match record {
-            Record::Given { task, attempt, host } => {
-                let what = if self.given.contains_key(attempt) { "ADOPTED by the new manager" } else { "ASSIGNED" };
-                Some(event(*task, "GIVEN", Some(host.0), None, what.to_owned()))
+            ManagerRecord::AttemptAssigned { task, attempt, host } => {
+                let description =
+                    if self.assignments.contains_key(attempt) { "ADOPTED by the new manager" } else { "ASSIGNED" };
+                Some(task_event(*task, "GIVEN", Some(host.0), None, description.to_owned()))
             }
-            Record::Over { attempt } => {
-                let (task, host) = *self.given.get(attempt)?;
-                let what = "REVERTED to pending: the attempt was interrupted or never started; the task runs again \
+            ManagerRecord::AttemptDropped { attempt } => {
+                let (task, host) = *self.assignments.get(attempt)?;
+                let description =
+                    "REVERTED to pending: the attempt was interrupted or never started; the task runs again \
                             when the batch continues or is resumed"
-                    .to_owned();
-                Some(event(task, "TAKEN_BACK", Some(host), None, what))
+                        .to_owned();
+                Some(task_event(task, "TAKEN_BACK", Some(host), None, description))
             }
-            Record::AttemptFailed { task, host, reason, .. } => {
-                let what = format!("attempt failed: {}", printable(reason));
-                Some(event(*task, "ATTEMPT_FAILED", Some(host.0), Some(reason), what))
+            ManagerRecord::AttemptFailed { task, host, reason, .. } => {
+                let description = format!("attempt failed: {}", printable(reason));
+                Some(task_event(*task, "ATTEMPT_FAILED", Some(host.0), Some(reason), description))
             }
-            Record::Ended { end: TaskEnd { task, state, host, reason, process, .. }, summary } => {
-                let wall = process.map(|process| process.wall_us).or(summary.map(|summary| summary.compute_us));
-                let wall = wall.filter(|_| *state == Lifecycle::Completed).map(Duration::from_micros);
-                let (kind, mut what) = match state {
-                    Lifecycle::Completed => ("COMPLETED", "COMPLETED".to_owned()),
-                    Lifecycle::Failed => ("FAILED", "FAILED".to_owned()),
+            ManagerRecord::TaskFinished {
+                outcome: TaskOutcome { task, state, host, reason, process, .. },
+                summary,
+            } => {
+                let wall_us = process.map(|process| process.wall_us).or(summary.map(|summary| summary.compute_us));
+                let wall_time = wall_us.filter(|_| *state == TaskLifecycle::Completed).map(Duration::from_micros);
+                let (kind, mut description) = match state {
+                    TaskLifecycle::Completed => ("COMPLETED", "COMPLETED".to_owned()),
+                    TaskLifecycle::Failed => ("FAILED", "FAILED".to_owned()),
                     _ => ("CANCELLED", "CANCELLED".to_owned()),
                 };
                 if let Some(reason) = reason {
-                    what.push_str(&format!(": {}", printable(reason)));
+                    description.push_str(&format!(": {}", printable(reason)));
                 }
-                if let Some(wall) = wall {
-                    what.push_str(&format!(" in {}", human_duration(wall)));
+                if let Some(wall_time) = wall_time {
+                    description.push_str(&format!(" in {}", human_duration(wall_time)));
                 }
-                let event = event(*task, kind, host.map(|host| host.0), reason.as_ref(), what);
-                Some(Event { seconds: wall.map(|wall| wall.as_secs_f64()), ..event })
+                let event = task_event(*task, kind, host.map(|host| host.0), reason.as_ref(), description);
+                Some(BatchEvent { seconds: wall_time.map(|wall_time| wall_time.as_secs_f64()), ..event })
             }
-            Record::Control { control, .. } => {
-                let what = describe_control(control, |host| self.host(host.0).unwrap_or_default());
-                Some(Event { at_ms, kind: "CONTROL", reason: Some(what.clone()), what, ..Event::default() })
+            ManagerRecord::Control { control, .. } => {
+                let description = describe_control(control, |host| self.host_name(host.0).unwrap_or_default());
+                Some(BatchEvent {
+                    at_ms,
+                    kind: "CONTROL",
+                    reason: Some(description.clone()),
+                    description,
+                    ..BatchEvent::default()
+                })
             }
-            Record::Grown { .. }
-            | Record::Closed { .. }
-            | Record::Appended { .. }
-            | Record::Kept(_)
-            | Record::Saved(_)
-            | Record::HostFault { .. } => None,
+            ManagerRecord::JobGrown { .. }
+            | ManagerRecord::JobClosed { .. }
+            | ManagerRecord::ValuesAppended { .. }
+            | ManagerRecord::ResultAccepted(_)
+            | ManagerRecord::Saved(_)
+            | ManagerRecord::HostFault { .. } => None,
         }
     }
 }
 
-impl Event {
-    fn text(&self) -> String {
-        let at = time(self.at_ms);
-        let at = at.as_str().unwrap_or("?");
+impl BatchEvent {
+    fn to_text(&self) -> String {
+        let timestamp = timestamp_json(self.at_ms);
+        let timestamp = timestamp.as_str().unwrap_or("?");
         let task = self.label.as_ref().map(|label| format!("task {}  ", printable(label))).unwrap_or_default();
         let host = self.host.as_ref().map(|host| format!("  (host {})", printable(host))).unwrap_or_default();
-        format!("{at}  {task}{}{host}", self.what)
+        format!("{timestamp}  {task}{}{host}", self.description)
     }
 
-    fn json(&self) -> Value {
-        // `event` keeps its released values; `kind` has the standard names.
+    fn to_json(&self) -> Value {
+        // The `event` key keeps its legacy values for compatibility, and `kind` has the current names.
         let kind = match self.kind {
             "BEGAN" => "STARTED",
             "GIVEN" => "ASSIGNED",
             "ENDED" => "STOPPED",
             "TAKEN_BACK" => "REVERTED",
-            same => same,
+            other => other,
         };
         json!({
-            "at": time(self.at_ms),
+            "at": timestamp_json(self.at_ms),
             "kind": kind,
             "event": self.kind,
             "job": self.task.map(|task| task.job.0),

@@ -1,9 +1,11 @@
-//! `titan logs`: shows the events of a batch, the output of one of its tasks, or the log of a service.
+//! `titan logs`: shows the events of a batch, the output of a task, or the log of a service.
 //!
-//! # Layout
-//! - this file: the arguments, and the output of a task; [`attempts`]: that of its attempts that did not complete.
-//! - [`events`]: the events of a batch.
-//! - [`services`], [`managers`]: the logs of services and of manager replicas.
+//! This module defines the arguments and prints task output. The submodules print the other kinds of logs:
+//!
+//! - [`attempts`]: the output of attempts that did not complete.
+//! - [`events`]: the events in the journal.
+//! - [`managers`]: the diagnostic logs of manager replicas.
+//! - [`services`]: the logs of service replicas.
 
 mod attempts;
 mod events;
@@ -19,23 +21,23 @@ use clap::Args;
 use serde_json::json;
 use titan_collections::SortedMap;
 use titan_config::text::printable;
-use titan_control::client::{Client, Snapshot};
-use titan_manager::Record;
-use titan_manager::journal::{Entry, Past};
-use titan_proto::capture::{Channel, Splitter};
+use titan_control::client::{BatchClient, DetachedBatchSnapshot};
+use titan_manager::ManagerRecord;
+use titan_manager::journal::{JournalEntry, RecoveredState};
+use titan_proto::capture::{CaptureChannel, RecordSplitter};
 use titan_proto::id::{AttemptId, TaskId};
-use titan_store::live::Live;
-use titan_store::owner::Owner;
-use titan_store::spool::{StoredResult, kept};
-use titan_store::view::label;
-use titan_store::{Store, Stored, view};
+use titan_store::owner::BatchOwner;
+use titan_store::progress::BatchProgress;
+use titan_store::spool::{StoredResult, retained_output};
+use titan_store::view::task_label;
+use titan_store::{BatchStore, StoredBatch, view};
 
-use self::services::Logs;
+use self::services::ServiceLogs;
 use super::frontend;
-use super::status::looks_again;
-use crate::exit::{self, Failure};
+use super::status::wait_for_next_poll;
+use crate::exit::{self, CliError};
 use crate::options::StateArgs;
-use crate::signals::Signals;
+use crate::signals::SignalListener;
 
 /// Show the event log of a batch, or the stdout and stderr of a task or service
 #[derive(Debug, Args)]
@@ -74,234 +76,259 @@ Examples:
 'titan status' shows the most recent batch's ID and failed tasks; 'titan batches' lists
 all batches. Retry failed tasks with 'titan resume BATCH --retry-failed'.";
 
-/// Time between two looks at the batch with `-f`, and between two questions to hosts that run it.
-const LOOK_SPAN: Duration = Duration::from_millis(300);
-const ASK_SPAN: Duration = Duration::from_secs(2);
-const READ_BYTES: usize = 64 << 10;
+/// Polling interval of `--follow` for a local batch.
+const LOCAL_POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// Polling interval of `--follow` for a batch that is managed by its hosts.
+const REMOTE_POLL_INTERVAL: Duration = Duration::from_secs(2);
+const READ_BUFFER_BYTES: usize = 64 << 10;
 
-pub(super) fn run(args: &LogsArgs) -> Result<u8, Failure> {
-    let store = Store::existing(args.state.batch_dir.as_deref())?;
-    let batch = store.named(&args.batch).map_err(|error| match (&args.task, args.batch.parse::<u32>()) {
+pub(super) fn run(args: &LogsArgs) -> Result<u8, CliError> {
+    let store = BatchStore::locate_existing(args.state.batch_dir.as_deref())?;
+    let batch = store.resolve(&args.batch).map_err(|error| match (&args.task, args.batch.parse::<u32>()) {
         (None, Ok(task)) => {
             error.with_hint(format!("to show task {task}, also specify its batch: titan logs BATCH {task}"))
         }
         _ => error,
     })?;
     if args.managers {
-        return titan_engine::runtime::block_on(managers::show(&batch, args.json));
+        return titan_engine::runtime::block_on(managers::print_logs(&batch, args.json));
     }
-    let source = Source::of(batch)?;
+    let source = LogSource::new(batch)?;
     match &args.task {
-        Some(task) => titan_engine::runtime::block_on(written(args, source, task)),
-        None => titan_engine::runtime::block_on(events::print(args, source)),
+        Some(task) => titan_engine::runtime::block_on(print_task_output(args, source, task)),
+        None => titan_engine::runtime::block_on(events::print_events(args, source)),
     }
 }
 
-/// A batch that is read: where it is, or as its hosts have told of it.
-struct Source {
-    batch: Stored,
-    snapshot: Option<Snapshot>,
+/// Locates a batch's logs, which are in the batch directory or, for a detached batch, in a downloaded snapshot.
+struct LogSource {
+    batch: StoredBatch,
+    snapshot: Option<DetachedBatchSnapshot>,
 }
 
-impl Source {
-    fn of(batch: Stored) -> Result<Self, Failure> {
-        let snapshot = frontend::handle(batch.clone()).current_state()?.copy;
+impl LogSource {
+    fn new(batch: StoredBatch) -> Result<Self, CliError> {
+        let snapshot = frontend::batch_handle(batch.clone()).current_state()?.snapshot;
         Ok(Self { batch, snapshot })
     }
 
-    /// Returns the batch with the directory that tells of it.
-    fn seen(&self) -> Stored {
+    /// Returns the batch, with its path pointing to the snapshot if there is one.
+    fn readable_batch(&self) -> StoredBatch {
         let path = self.snapshot.as_ref().map_or(&self.batch.path, |snapshot| &snapshot.path);
-        Stored { path: path.clone(), ..self.batch.clone() }
+        StoredBatch { path: path.clone(), ..self.batch.clone() }
     }
 
     fn is_running(&self) -> bool {
         match &self.snapshot {
-            Some(snapshot) => Live::read(&snapshot.path).is_none_or(|live| live.end.is_none()),
-            None => !matches!(Owner::of(&self.batch.path), Owner::Nobody),
+            Some(snapshot) => BatchProgress::read(&snapshot.path).is_none_or(|progress| progress.end.is_none()),
+            None => !matches!(BatchOwner::detect(&self.batch.path), BatchOwner::Unowned),
         }
     }
 
-    /// Waits until there may be more. Returns false if a signal says that the user has seen enough.
-    async fn looks_again(&mut self, signals: &mut Signals) -> Result<bool, Failure> {
-        let span = if self.snapshot.is_some() { ASK_SPAN } else { LOOK_SPAN };
-        if !looks_again(signals, span, &self.batch).await {
+    /// Waits for one polling interval, then refreshes the snapshot. Returns `false` if a signal arrives first.
+    async fn wait_and_refresh(&mut self, signals: &mut SignalListener) -> Result<bool, CliError> {
+        let interval = if self.snapshot.is_some() { REMOTE_POLL_INTERVAL } else { LOCAL_POLL_INTERVAL };
+        if !wait_for_next_poll(signals, interval, &self.batch).await {
             return Ok(false);
         }
-        // The old copy is removed first, because the new one has the same path.
+        // Drop the old snapshot first. Dropping it deletes its directory, which the new snapshot reuses.
         self.snapshot = None;
-        self.snapshot = Client::new(&self.batch).snapshot().await?;
+        self.snapshot = BatchClient::new(&self.batch).snapshot().await?;
         Ok(true)
     }
 }
 
-/// Prints the output of a task; with `-f` also what it writes from then on.
-async fn written(args: &LogsArgs, mut source: Source, word: &str) -> Result<u8, Failure> {
-    let mut signals = Signals::listen()?;
-    let past = view::past(&source.seen().path)?;
-    let task = find_task(&past, word)?;
-    if let Some(logs) = logs_of(&source.seen().path, &past, word, task) {
-        return tell_logs(args, source, logs, signals).await;
+/// Prints the output of a task or service. With `--follow`, keeps printing until the task or batch finishes.
+async fn print_task_output(args: &LogsArgs, mut source: LogSource, selector: &str) -> Result<u8, CliError> {
+    let mut signals = SignalListener::install()?;
+    let recovered = view::recover_state(&source.readable_batch().path)?;
+    let task = find_task(&recovered, selector)?;
+    if let Some(logs) = find_service_logs(&source.readable_batch().path, &recovered, selector, task) {
+        return print_service_logs(args, source, logs, signals).await;
     }
-    let mut has_printed = args.all_attempts && attempts::print(&source, task, usize::MAX, args.json)?;
-    let mut sources: SortedMap<String, Tail> = SortedMap::new();
+    let mut has_printed = args.all_attempts && attempts::print_incomplete(&source, task, usize::MAX, args.json)?;
+    let mut tails: SortedMap<String, TaskOutputTail> = SortedMap::new();
     loop {
         let is_running = source.is_running();
-        let batch = source.seen();
-        let counted = counted_attempt(&batch, task)?;
-        let open = open(&source, task, counted);
-        let is_over = open.is_over;
-        if let Some((name, file)) = open.file {
-            // The output of an attempt may move to another file when the task ends, and hosts tell of it in a new file each time. What was
-            // printed from the file before is skipped there.
-            let last = sources.values().next_back().filter(|_| is_over).map(|tail| tail.told);
-            let before = source.snapshot.as_ref().and_then(|_| sources.remove(&name)).map(|tail| tail.told);
-            let told = before.or(last).unwrap_or_default();
-            let begin = || Tail { file, splitter: Splitter::default(), told: [0, 0], to_skip: told };
-            sources.entry(name).or_insert_with(begin).tell(args.json, task)?;
+        let batch = source.readable_batch();
+        let final_attempt = find_final_attempt(&batch, task)?;
+        let output = open_task_output(&source, task, final_attempt);
+        let is_final = output.is_final;
+        if let Some((file_key, file)) = output.file {
+            // The same output can reappear in a different file: it may be moved when the task finishes, and each
+            // snapshot has a new copy. Skip the bytes that were already printed from the previous file.
+            let last_tail_bytes = tails.values().next_back().filter(|_| is_final).map(|tail| tail.read_bytes);
+            let previous_snapshot_bytes =
+                source.snapshot.as_ref().and_then(|_| tails.remove(&file_key)).map(|tail| tail.read_bytes);
+            let printed_bytes = previous_snapshot_bytes.or(last_tail_bytes).unwrap_or_default();
+            let new_tail = || TaskOutputTail {
+                file,
+                splitter: RecordSplitter::default(),
+                read_bytes: [0, 0],
+                skip_bytes: printed_bytes,
+            };
+            tails.entry(file_key).or_insert_with(new_tail).print_new_output(args.json, task)?;
         }
-        if !args.follow || is_over || !is_running {
-            has_printed |= !sources.is_empty();
-            if !has_printed && (counted.is_some() || !attempts::print(&source, task, 1, args.json)?) {
-                explain_nothing(&batch, &past, task);
+        if !args.follow || is_final || !is_running {
+            has_printed |= !tails.is_empty();
+            if !has_printed && (final_attempt.is_some() || !attempts::print_incomplete(&source, task, 1, args.json)?) {
+                explain_missing_output(&batch, &recovered, task);
             }
             return Ok(exit::SUCCESS);
         }
-        if !source.looks_again(&mut signals).await? {
+        if !source.wait_and_refresh(&mut signals).await? {
             return Ok(exit::SUCCESS);
         }
     }
 }
 
-/// Returns the logs that are meant, if the task is a replica of a service: the log of one replica, or of all.
-fn logs_of(batch: &Path, past: &Past, word: &str, task: TaskId) -> Option<Logs> {
-    let all = (0..past.tasks_of(task.job)).map(|index| TaskId { index, ..task });
-    let meant = all.filter(|one| !word.contains(':') || *one == task);
-    Logs::of(batch, meant.map(|task| (task, label(&past.names, task))))
+/// Returns the log of one service replica if `selector` is `JOB:N`, and the logs of all replicas otherwise.
+///
+/// Returns `None` if the task has no service log.
+fn find_service_logs(
+    batch_dir: &Path,
+    recovered: &RecoveredState,
+    selector: &str,
+    task: TaskId,
+) -> Option<ServiceLogs> {
+    let job_tasks = (0..recovered.task_count(task.job)).map(|index| TaskId { index, ..task });
+    let selected_tasks = job_tasks.filter(|candidate| !selector.contains(':') || *candidate == task);
+    ServiceLogs::find(batch_dir, selected_tasks.map(|task| (task, task_label(&recovered.job_names, task))))
 }
 
-async fn tell_logs(args: &LogsArgs, mut source: Source, mut logs: Logs, mut signals: Signals) -> Result<u8, Failure> {
+async fn print_service_logs(
+    args: &LogsArgs,
+    mut source: LogSource,
+    mut logs: ServiceLogs,
+    mut signals: SignalListener,
+) -> Result<u8, CliError> {
     loop {
-        let is_last = !args.follow || !source.is_running();
-        logs.tell(&source.seen().path, args.json, is_last)?;
-        if is_last || !source.looks_again(&mut signals).await? {
+        let is_last_poll = !args.follow || !source.is_running();
+        logs.print_new_output(&source.readable_batch().path, args.json, is_last_poll)?;
+        if is_last_poll || !source.wait_and_refresh(&mut signals).await? {
             return Ok(exit::SUCCESS);
         }
     }
 }
 
-fn explain_nothing(batch: &Stored, past: &Past, task: TaskId) {
-    let label = label(&past.names, task);
-    let why = match past.is_told(task) {
+fn explain_missing_output(batch: &StoredBatch, recovered: &RecoveredState, task: TaskId) {
+    let label = task_label(&recovered.job_names, task);
+    let explanation = match recovered.is_reported(task) {
         true => {
             "has no stored output: either the task printed nothing, or its output exceeded the log size limit (use \
              --results DIR to save all output)"
         }
-        false if past.has_ended(task) => "has no output",
+        false if recovered.has_finished(task) => "has no output",
         false => "has no output yet",
     };
-    crate::tell::to_stderr(&format!("titan: task {} of batch {} {why}", printable(&label), batch.id));
+    crate::stdio::print_stderr(&format!("titan: task {} of batch {} {explanation}", printable(&label), batch.id));
 }
 
-/// The output of a task, in the place where it is at the moment.
-struct Open {
-    /// The file, and a name that stays the same as long as the file does.
+/// The file that currently holds a task's output.
+struct OpenedTaskOutput {
+    /// A key that identifies the file across polls, and the open file. `None` if there is no output.
     file: Option<(String, StoredResult)>,
-    is_over: bool,
+    /// Whether the file is the task's final result, so that no more output will follow.
+    is_final: bool,
 }
 
-/// Returns the attempt that brought a task to its end, if that attempt left a result.
-fn counted_attempt(batch: &Stored, task: TaskId) -> Result<Option<AttemptId>, Failure> {
-    let mut counted = None;
-    view::read(&batch.path, |entry| match entry {
-        Entry::Manager { record: Record::Ended { end, .. }, .. } if end.task == task => {
-            counted = end.attempt.filter(|_| end.has_result);
+/// Returns the attempt that finished a task, or `None` if the task is unfinished or has no result.
+fn find_final_attempt(batch: &StoredBatch, task: TaskId) -> Result<Option<AttemptId>, CliError> {
+    let mut final_attempt = None;
+    view::read_journal(&batch.path, |entry| match entry {
+        JournalEntry::Manager { record: ManagerRecord::TaskFinished { outcome, .. }, .. } if outcome.task == task => {
+            final_attempt = outcome.attempt.filter(|_| outcome.has_result);
         }
-        Entry::Reopened { task: reopened } if reopened == task => counted = None,
+        JournalEntry::Reopened { task: reopened_task } if reopened_task == task => final_attempt = None,
         _ => {}
     })?;
-    Ok(counted)
+    Ok(final_attempt)
 }
 
-fn open(source: &Source, task: TaskId, counted: Option<AttemptId>) -> Open {
-    let batch = source.seen();
-    let result_in = |directory: &Path| {
-        let undelivered = || File::open(directory.join("spool").join(task.to_string())).ok().map(StoredResult::Long);
-        kept::open(directory, task, counted).or_else(undelivered)
+/// Opens the task's final result if there is one, and otherwise the partial output of its running attempt.
+fn open_task_output(source: &LogSource, task: TaskId, final_attempt: Option<AttemptId>) -> OpenedTaskOutput {
+    let batch = source.readable_batch();
+    let open_result_in = |batch_dir: &Path| {
+        let open_spooled = || File::open(batch_dir.join("spool").join(task.to_string())).ok().map(StoredResult::Large);
+        retained_output::open(batch_dir, task, final_attempt).or_else(open_spooled)
     };
-    // The hosts of a detached batch do not send the results that this machine already has.
-    let local = || source.snapshot.as_ref().and(counted).and_then(|_| result_in(&source.batch.path));
-    if let Some(file) = result_in(&batch.path).or_else(local) {
-        return Open { file: Some(("kept".to_owned(), file)), is_over: true };
+    // A snapshot omits results that were already downloaded, so fall back to the local batch directory.
+    let open_local = || source.snapshot.as_ref().and(final_attempt).and_then(|_| open_result_in(&source.batch.path));
+    if let Some(file) = open_result_in(&batch.path).or_else(open_local) {
+        return OpenedTaskOutput { file: Some(("kept".to_owned(), file)), is_final: true };
     }
-    let live = Live::read(&batch.path).unwrap_or_default();
-    let mut running = live.workers.iter().flat_map(|worker| &worker.running);
-    let attempt = running.find(|running| (running.job, running.task) == (task.job.0, task.index));
+    let progress = BatchProgress::read(&batch.path).unwrap_or_default();
+    let mut running_tasks = progress.workers.iter().flat_map(|worker| &worker.running);
+    let attempt = running_tasks.find(|running| (running.job, running.task) == (task.job.0, task.index));
     let file = attempt.and_then(|running| {
-        Some((running.attempt.clone(), kept::open_discarded(&batch.path, AttemptId::parse(&running.attempt)?)?))
+        Some((
+            running.attempt.clone(),
+            retained_output::open_discarded(&batch.path, AttemptId::parse(&running.attempt)?)?,
+        ))
     });
-    Open { file, is_over: false }
+    OpenedTaskOutput { file, is_final: false }
 }
 
-/// A stream of records that may still grow.
-struct Tail {
+/// Incrementally prints a file of capture records that may still be growing.
+struct TaskOutputTail {
     file: StoredResult,
-    splitter: Splitter,
-    /// Bytes of stdout and of stderr that are printed (`told`), and that are still to be skipped (`to_skip`).
-    told: [usize; 2],
-    to_skip: [usize; 2],
+    splitter: RecordSplitter,
+    /// Number of stdout and stderr bytes read so far, including skipped bytes.
+    read_bytes: [usize; 2],
+    /// Number of stdout and stderr bytes that remain to be skipped because they were already printed.
+    skip_bytes: [usize; 2],
 }
 
-impl Tail {
-    /// Prints what was added since the last call.
-    fn tell(&mut self, json: bool, task: TaskId) -> Result<(), Failure> {
-        let mut buffer = vec![0; READ_BYTES];
+impl TaskOutputTail {
+    /// Prints the output that was appended since the last call.
+    fn print_new_output(&mut self, json: bool, task: TaskId) -> Result<(), CliError> {
+        let mut buffer = vec![0; READ_BUFFER_BYTES];
         loop {
-            let length = self.file.read(&mut buffer).map_err(|error| cannot_read(&error))?;
+            let length = self.file.read(&mut buffer).map_err(|error| read_error(&error))?;
             if length == 0 {
                 return Ok(());
             }
-            let mut told = Ok(());
-            let Self { splitter, told: counts, to_skip, .. } = self;
-            let split = splitter.push(&buffer[..length], |channel, bytes| {
+            let mut print_result = Ok(());
+            let Self { splitter, read_bytes, skip_bytes, .. } = self;
+            let split_result = splitter.push(&buffer[..length], |channel, bytes| {
                 let stream = match channel {
-                    Channel::Stdout => 0,
-                    Channel::Stderr => 1,
-                    Channel::Entry | Channel::Content => return,
+                    CaptureChannel::Stdout => 0,
+                    CaptureChannel::Stderr => 1,
+                    CaptureChannel::Entry | CaptureChannel::Content => return,
                 };
-                let skipped = to_skip[stream].min(bytes.len());
-                to_skip[stream] -= skipped;
-                counts[stream] += bytes.len();
-                if told.is_ok() && skipped < bytes.len() {
-                    told = tell_piece(stream, &bytes[skipped..], json, task);
+                let skipped = skip_bytes[stream].min(bytes.len());
+                skip_bytes[stream] -= skipped;
+                read_bytes[stream] += bytes.len();
+                if print_result.is_ok() && skipped < bytes.len() {
+                    print_result = print_chunk(stream, &bytes[skipped..], json, task);
                 }
             });
-            told?;
-            split.map_err(|error| cannot_read(&io::Error::other(error)))?;
+            print_result?;
+            split_result.map_err(|error| read_error(&io::Error::other(error)))?;
         }
     }
 }
 
-/// Prints a piece of stdout (0) or of stderr (1).
-fn tell_piece(stream: usize, bytes: &[u8], json: bool, task: TaskId) -> Result<(), Failure> {
+/// Prints a chunk of task output. `stream` is 0 for stdout and 1 for stderr.
+fn print_chunk(stream: usize, bytes: &[u8], json: bool, task: TaskId) -> Result<(), CliError> {
     if json {
         let stream = ["stdout", "stderr"][stream];
-        let text = titan_lifecycle::logs::record::text(bytes);
+        let text = titan_lifecycle::logs::task_json::bytes_to_json(bytes);
         let object = json!({ "job": task.job.0, "task": task.index, "stream": stream, "text": text });
-        return crate::tell::print_json("output", object).map(drop);
+        return crate::stdio::print_json("output", object).map(drop);
     }
     if stream == 1 {
         let _ = io::stderr().write_all(bytes);
         return Ok(());
     }
-    crate::tell::print(bytes).map(drop)
+    crate::stdio::print(bytes).map(drop)
 }
 
-fn cannot_read(error: &io::Error) -> Failure {
-    Failure::plain(exit::CANNOT_WRITE, format!("cannot read the task's output: {error}"))
+fn read_error(error: &io::Error) -> CliError {
+    CliError::new(exit::CANNOT_WRITE, format!("cannot read the task's output: {error}"))
 }
 
-/// Finds the task that is meant by `17`, `JOB` or `JOB:17`.
-pub(super) fn find_task(past: &Past, word: &str) -> Result<TaskId, Failure> {
-    Ok(view::find_task(&past.names, |job| past.tasks_of(job), word)?)
+/// Resolves a task selector such as `17`, `JOB` or `JOB:17`.
+pub(super) fn find_task(recovered: &RecoveredState, selector: &str) -> Result<TaskId, CliError> {
+    Ok(view::find_task(&recovered.job_names, |job| recovered.task_count(job), selector)?)
 }

@@ -1,4 +1,4 @@
-//! Logs of services. They may grow and be cut as long as the batch runs.
+//! Prints service logs, which may grow and be rotated while the batch is running.
 
 use std::fs::File;
 use std::io::Read;
@@ -8,134 +8,160 @@ use std::path::Path;
 use serde_json::json;
 use titan_config::text::printable;
 use titan_proto::id::TaskId;
-use titan_store::live::{Live, LiveLog};
-use titan_store::logs::files;
+use titan_store::progress::{BatchProgress, ServiceLogTail};
+use titan_store::service_logs::log_paths;
 
-use super::{READ_BYTES, cannot_read};
-use crate::exit::Failure;
-use crate::tell::print;
+use super::{READ_BUFFER_BYTES, read_error};
+use crate::exit::CliError;
+use crate::stdio::print;
 
 /// The logs of a service's replicas.
-pub(super) struct Logs(Vec<Log>);
+pub(super) struct ServiceLogs(Vec<ReplicaLogTail>);
 
-/// The log of a replica, as far as it was printed.
-struct Log {
+/// Incrementally prints the log of one service replica.
+struct ReplicaLogTail {
     task: TaskId,
-    /// Text before each line, which tells several replicas apart.
+    /// Label that precedes each line to distinguish replicas. Empty if there is only one replica.
     prefix: String,
-    open: Option<File>,
-    /// Length of the log when it was told last, if hosts tell of it.
-    told: u64,
-    /// Beginning of a line that isn't whole yet.
-    rest: Vec<u8>,
+    file: Option<File>,
+    /// Length of the remote log at the previous poll. Only used for detached batches.
+    last_seen_bytes: u64,
+    /// Buffered output that does not end in a newline yet.
+    partial_line: Vec<u8>,
 }
 
-impl Logs {
-    /// Returns the logs of those of these tasks that are replicas and have written something. None: there are none.
-    pub(super) fn of(batch: &Path, tasks: impl Iterator<Item = (TaskId, String)>) -> Option<Self> {
-        let live = Live::read(batch);
+impl ServiceLogs {
+    /// Finds the service logs of `tasks`, which are pairs of ID and label. Returns `None` if no task has a log.
+    pub(super) fn find(batch_dir: &Path, tasks: impl Iterator<Item = (TaskId, String)>) -> Option<Self> {
+        let progress = BatchProgress::read(batch_dir);
         let has_log = |task: TaskId| {
-            files(batch, task).iter().any(|file| file.exists()) || live.iter().any(|live| log_in(live, task).is_some())
+            log_paths(batch_dir, task).iter().any(|file| file.exists())
+                || progress.iter().any(|progress| find_remote_tail(progress, task).is_some())
         };
-        let log = |(task, label): (TaskId, String)| Log { task, prefix: label, open: None, told: 0, rest: Vec::new() };
-        let mut logs: Vec<Log> = tasks.filter(|(task, _)| has_log(*task)).map(log).collect();
-        if let [only] = &mut logs[..] {
-            only.prefix.clear();
+        let new_log = |(task, label): (TaskId, String)| ReplicaLogTail {
+            task,
+            prefix: label,
+            file: None,
+            last_seen_bytes: 0,
+            partial_line: Vec::new(),
+        };
+        let mut logs: Vec<ReplicaLogTail> = tasks.filter(|(task, _)| has_log(*task)).map(new_log).collect();
+        if let [only_log] = &mut logs[..] {
+            only_log.prefix.clear();
         }
         (!logs.is_empty()).then_some(Self(logs))
     }
 
-    /// Prints what was added since the last call. `is_last`: nothing more comes.
-    pub(super) fn tell(&mut self, batch: &Path, json: bool, is_last: bool) -> Result<(), Failure> {
-        let live = Live::read(batch).unwrap_or_default();
-        self.0.iter_mut().try_for_each(|log| match log_in(&live, log.task) {
-            Some(news) => log.tell_news(news, json, is_last),
-            None => log.tell(batch, json, is_last),
+    /// Prints the output that was appended since the last call. On the last poll, also prints any unterminated line.
+    pub(super) fn print_new_output(
+        &mut self,
+        batch_dir: &Path,
+        json: bool,
+        is_last_poll: bool,
+    ) -> Result<(), CliError> {
+        let progress = BatchProgress::read(batch_dir).unwrap_or_default();
+        self.0.iter_mut().try_for_each(|log| match find_remote_tail(&progress, log.task) {
+            Some(remote_tail) => log.print_from_remote_tail(remote_tail, json, is_last_poll),
+            None => log.print_from_files(batch_dir, json, is_last_poll),
         })
     }
 }
 
-/// Returns what hosts tell of a replica's log.
-fn log_in(live: &Live, task: TaskId) -> Option<&LiveLog> {
-    live.logs.iter().find(|log| (log.job, log.task) == (task.job.0, task.index))
+/// Returns the tail of a replica's log, as reported by the hosts of a detached batch.
+fn find_remote_tail(progress: &BatchProgress, task: TaskId) -> Option<&ServiceLogTail> {
+    progress.logs.iter().find(|log| (log.job, log.task) == (task.job.0, task.index))
 }
 
-impl Log {
-    fn tell(&mut self, batch: &Path, json: bool, is_last: bool) -> Result<(), Failure> {
-        let [older, newer] = files(batch, self.task);
-        if self.open.is_none() {
-            self.open = File::open(older).ok();
-            self.read(json)?;
-            self.open = File::open(&newer).ok();
+impl ReplicaLogTail {
+    fn print_from_files(&mut self, batch_dir: &Path, json: bool, is_last_poll: bool) -> Result<(), CliError> {
+        let [rotated_path, current_path] = log_paths(batch_dir, self.task);
+        if self.file.is_none() {
+            self.file = File::open(rotated_path).ok();
+            self.read_and_print(json)?;
+            self.file = File::open(&current_path).ok();
         }
-        self.read(json)?;
-        // A file that is full gives way to another of the same name.
-        let number = |file: &File| file.metadata().map(|data| data.ino()).ok();
-        let next = File::open(&newer).ok().filter(|next| self.open.as_ref().and_then(number) != number(next));
-        if next.is_some() {
-            self.open = next;
-            self.read(json)?;
+        self.read_and_print(json)?;
+        // If the path now has a different inode, the log was rotated, so switch to the new file.
+        let inode = |file: &File| file.metadata().map(|metadata| metadata.ino()).ok();
+        let new_file =
+            File::open(&current_path).ok().filter(|new_file| self.file.as_ref().and_then(inode) != inode(new_file));
+        if new_file.is_some() {
+            self.file = new_file;
+            self.read_and_print(json)?;
         }
-        self.tell_rest(json, is_last)
+        self.flush_if_last_poll(json, is_last_poll)
     }
 
-    /// Prints what is new in the end of a log. The log may have begun again on another host.
-    fn tell_news(&mut self, news: &LiveLog, json: bool, is_last: bool) -> Result<(), Failure> {
-        let LiveLog { bytes, end, .. } = news;
-        let added = if self.told > *bytes || self.told == 0 { end.len() as u64 } else { bytes - self.told };
-        let known = end.len() - (added as usize).min(end.len());
-        if added > end.len() as u64 {
-            let missing = added - end.len() as u64;
-            self.rest.extend_from_slice(format!("\n[{missing} bytes omitted]\n").as_bytes());
+    /// Prints the part of a remote log's tail that has not been printed yet.
+    ///
+    /// The log may be shorter than at the previous poll, for example if the replica restarted on another host. In that
+    /// case, the entire tail is printed.
+    fn print_from_remote_tail(
+        &mut self,
+        remote_tail: &ServiceLogTail,
+        json: bool,
+        is_last_poll: bool,
+    ) -> Result<(), CliError> {
+        let ServiceLogTail { bytes, tail, .. } = remote_tail;
+        let new_bytes = if self.last_seen_bytes > *bytes || self.last_seen_bytes == 0 {
+            tail.len() as u64
+        } else {
+            bytes - self.last_seen_bytes
+        };
+        let new_start = tail.len() - (new_bytes as usize).min(tail.len());
+        if new_bytes > tail.len() as u64 {
+            let omitted_bytes = new_bytes - tail.len() as u64;
+            self.partial_line.extend_from_slice(format!("\n[{omitted_bytes} bytes omitted]\n").as_bytes());
         }
-        self.rest.extend_from_slice(&end.as_bytes()[known..]);
-        self.told = *bytes;
-        self.tell_lines(json)?;
-        self.tell_rest(json, is_last)
+        self.partial_line.extend_from_slice(&tail.as_bytes()[new_start..]);
+        self.last_seen_bytes = *bytes;
+        self.print_complete_lines(json)?;
+        self.flush_if_last_poll(json, is_last_poll)
     }
 
-    /// Prints the beginning of a line if nothing more comes.
-    fn tell_rest(&mut self, json: bool, is_last: bool) -> Result<(), Failure> {
-        if is_last && !self.rest.is_empty() {
-            let rest = std::mem::take(&mut self.rest);
-            self.print(&rest, json)?;
+    /// Prints the unterminated last line if no more output will be read.
+    fn flush_if_last_poll(&mut self, json: bool, is_last_poll: bool) -> Result<(), CliError> {
+        if is_last_poll && !self.partial_line.is_empty() {
+            let partial_line = std::mem::take(&mut self.partial_line);
+            self.print_lines(&partial_line, json)?;
         }
         Ok(())
     }
 
-    /// Prints the lines that are whole.
-    fn tell_lines(&mut self, json: bool) -> Result<(), Failure> {
-        let whole = self.rest.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1);
-        let rest = self.rest.split_off(whole);
-        let lines = std::mem::replace(&mut self.rest, rest);
-        self.print(&lines, json)
+    /// Prints the complete lines in the buffer, and keeps the remainder.
+    fn print_complete_lines(&mut self, json: bool) -> Result<(), CliError> {
+        let complete_len =
+            self.partial_line.iter().rposition(|byte| *byte == b'\n').map_or(0, |last_newline| last_newline + 1);
+        let partial_line = self.partial_line.split_off(complete_len);
+        let lines = std::mem::replace(&mut self.partial_line, partial_line);
+        self.print_lines(&lines, json)
     }
 
-    fn read(&mut self, json: bool) -> Result<(), Failure> {
-        let mut buffer = vec![0; READ_BYTES];
-        while let Some(file) = &mut self.open {
-            let length = file.read(&mut buffer).map_err(|error| cannot_read(&error))?;
+    fn read_and_print(&mut self, json: bool) -> Result<(), CliError> {
+        let mut buffer = vec![0; READ_BUFFER_BYTES];
+        while let Some(file) = &mut self.file {
+            let length = file.read(&mut buffer).map_err(|error| read_error(&error))?;
             if length == 0 {
                 break;
             }
-            self.rest.extend_from_slice(&buffer[..length]);
-            self.tell_lines(json)?;
+            self.partial_line.extend_from_slice(&buffer[..length]);
+            self.print_complete_lines(json)?;
         }
         Ok(())
     }
 
-    fn print(&self, lines: &[u8], json: bool) -> Result<(), Failure> {
+    fn print_lines(&self, lines: &[u8], json: bool) -> Result<(), CliError> {
         if json && !lines.is_empty() {
-            let text = titan_lifecycle::logs::record::text(lines);
+            let text = titan_lifecycle::logs::task_json::bytes_to_json(lines);
             let object = json!({ "job": self.task.job.0, "task": self.task.index, "stream": "log", "text": text });
-            return crate::tell::print_json("output", object).map(drop);
+            return crate::stdio::print_json("output", object).map(drop);
         }
         if self.prefix.is_empty() {
             return print(lines).map(drop);
         }
         let prefix = format!("{} | ", printable(&self.prefix));
-        let told: Vec<u8> =
+        let prefixed_lines: Vec<u8> =
             lines.split_inclusive(|byte| *byte == b'\n').flat_map(|line| [prefix.as_bytes(), line].concat()).collect();
-        print(told).map(drop)
+        print(prefixed_lines).map(drop)
     }
 }

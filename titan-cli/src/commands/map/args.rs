@@ -1,4 +1,4 @@
-//! The command line of `titan map`. Doc comments are the help.
+//! The arguments of `titan map`. The doc comments on the clap types are the `--help` text.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use clap::Args;
 use titan_config::units::{parse_duration, parse_memory, parse_size, parse_timeout};
-use titan_manager::{Halt, LoadLimit};
-use titan_spec::batch::builder::{Gpus, MAX_CPUS};
+use titan_manager::{HaltPolicy, LoadLimit};
+use titan_spec::batch::builder::{GpuAmount, MAX_CPUS};
 use titan_spec::batch::packing::PackMode;
-use titan_spec::rules::{Wanted, parse_checkpoint_interval, parse_halt, parse_load, parse_resource, parse_where};
+use titan_spec::option_parsers::{
+    LabelConstraints, parse_checkpoint_interval, parse_halt, parse_load, parse_resource, parse_where,
+};
 
 use super::gnu::GnuOptions;
 use super::split::SplitOptions;
@@ -25,7 +27,7 @@ use crate::options::CommonOptions;
          two\nsources one-to-one instead, start the second source with :::+ or ::::+.\nWithout a command, each \
          value is run as a shell command.",
     after_help = MAP_EXAMPLES,
-    after_long_help = format!("{MAP_EXAMPLES}\n\n{MAP_DETAILS}\n\n{}", exit::CODES_HELP)
+    after_long_help = format!("{MAP_EXAMPLES}\n\n{MAP_MORE_EXAMPLES}\n\n{}", exit::EXIT_CODES_HELP)
 )]
 pub(crate) struct MapArgs {
     /// Command, its arguments and the sources of values; Titan's options must come before the command
@@ -69,8 +71,8 @@ Use 'titan resume' to continue an interrupted batch.";
 /// Default and maximum length of a packed command line. Linux limits one argument, such as a script, to 128 KiB.
 pub(super) const MAX_COMMAND_BYTES: u32 = 128_000;
 
-/// Follows the examples in `--help` only.
-const MAP_DETAILS: &str = "\
+/// Examples that appear in `--help`, but not in `-h`.
+const MAP_MORE_EXAMPLES: &str = "\
 More examples:
   titan map -i {} -o {.}.count -s 'sort {} | uniq -c > {.}.count' ::: *.txt
   zcat big.gz | titan map --pipe -k --block 10M ./filter
@@ -158,7 +160,7 @@ pub(crate) struct ValueOptions {
 }
 
 impl ValueOptions {
-    /// True if each task gets as many values as fit.
+    /// Returns `true` if each task gets as many values as fit on its command line.
     pub(super) fn is_packed(&self) -> bool {
         self.pack_mode().is_some()
     }
@@ -166,7 +168,7 @@ impl ValueOptions {
     pub(super) fn pack_mode(&self) -> Option<PackMode> {
         let modes =
             [(self.xargs, PackMode::Fill), (self.multiple, PackMode::Spread), (self.context_replace, PackMode::Repeat)];
-        modes.into_iter().find_map(|(is_given, mode)| is_given.then_some(mode))
+        modes.into_iter().find_map(|(is_set, mode)| is_set.then_some(mode))
     }
 }
 
@@ -240,7 +242,7 @@ pub(crate) struct ProcessOptions {
     /// Stop the batch early, as in --halt now,fail=1. WHEN is now (kill running tasks) or soon (let them finish). IF is
     /// the condition for stopping: fail=N, fail=N%, success=N or done=N
     #[arg(long, alias = "halt-on-error", value_name = "WHEN,IF", value_parser = parse_halt)]
-    pub(crate) halt: Option<Halt>,
+    pub(crate) halt: Option<HaltPolicy>,
     /// Minimum interval between task starts
     #[arg(long, value_name = "TIME", value_parser = parse_duration, allow_hyphen_values = true)]
     pub(crate) delay: Option<Duration>,
@@ -261,13 +263,13 @@ pub(crate) struct ProcessOptions {
     pub(crate) memory: Option<u64>,
     /// Number of free GPUs to reserve per task; a fraction such as 0.5 lets several tasks share one
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
-    pub(crate) gpus: Option<Gpus>,
+    pub(crate) gpus: Option<GpuAmount>,
     /// Amount of a named host resource to reserve per task, such as license=1
     #[arg(long = "resource", value_name = "NAME=N", value_parser = parse_resource)]
     pub(crate) resources: Vec<(String, u32)>,
     /// Run only on hosts that match all of these labels, such as audio,!slow,os=linux
     #[arg(long = "where", value_name = "LABELS", value_parser = parse_where)]
-    pub(crate) wanted: Vec<Wanted>,
+    pub(crate) wanted: Vec<LabelConstraints>,
 }
 
 /// Ways to print and keep the output of tasks.

@@ -1,67 +1,69 @@
-//! The words after titan's own options: a command, then sources of values. After the first source every word is a value,
-//! whatever it looks like.
+//! Parses the positional arguments of `titan map`: a command, followed by sources of values.
+//!
+//! After the first separator, an argument is a value even if it looks like an option.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
-use titan_spec::batch::{Source, SourceKind};
+use titan_spec::batch::{ListSource, ListSourceKind};
 
-/// Splits the words into a command and its sources. `separator` takes the place of `:::`, and `file_separator` that of `::::`.
-pub(crate) fn split(
-    words: &[OsString],
+/// Splits `args` into a command and its sources. `separator` replaces `:::`, and `file_separator` replaces `::::`.
+pub(crate) fn split_command(
+    args: &[OsString],
     separator: &OsStr,
     file_separator: Option<&OsStr>,
-) -> (Vec<OsString>, Vec<Source>) {
+) -> (Vec<OsString>, Vec<ListSource>) {
     let mut command = Vec::new();
-    let mut sources = Vec::<Source>::new();
-    let mut current = None;
-    for word in words {
-        if let Some(next @ Separator { is_files, is_linked }) =
-            Separator::of(word, separator, file_separator.unwrap_or(OsStr::new("::::")))
+    let mut sources = Vec::<ListSource>::new();
+    let mut current_separator = None;
+    for arg in args {
+        if let Some(next_separator @ SourceSeparator { introduces_files, is_linked }) =
+            SourceSeparator::parse(arg, separator, file_separator.unwrap_or(OsStr::new("::::")))
         {
-            current = Some(next);
-            if !is_files {
-                sources.push(Source { kind: SourceKind::Values(Vec::new()), is_linked });
+            current_separator = Some(next_separator);
+            if !introduces_files {
+                sources.push(ListSource { kind: ListSourceKind::Values(Vec::new()), is_linked });
             }
             continue;
         }
-        match (current, sources.last_mut().map(|source| &mut source.kind)) {
-            (Some(Separator { is_files: true, is_linked }), _) => {
-                sources.push(Source { kind: SourceKind::File(PathBuf::from(word)), is_linked });
+        match (current_separator, sources.last_mut().map(|source| &mut source.kind)) {
+            (Some(SourceSeparator { introduces_files: true, is_linked }), _) => {
+                sources.push(ListSource { kind: ListSourceKind::File(PathBuf::from(arg)), is_linked });
             }
-            (_, Some(SourceKind::Values(values))) => values.push(word.as_bytes().to_vec()),
-            _ => command.push(word.clone()),
+            (_, Some(ListSourceKind::Values(values))) => values.push(arg.as_bytes().to_vec()),
+            _ => command.push(arg.clone()),
         }
     }
     (command, sources)
 }
 
-/// Removes the empty values among the arguments.
-pub(crate) fn remove_empty(sources: &mut [Source]) {
+/// Removes empty values from the `:::` sources.
+pub(crate) fn remove_empty_values(sources: &mut [ListSource]) {
     for source in sources {
-        if let SourceKind::Values(values) = &mut source.kind {
+        if let ListSourceKind::Values(values) = &mut source.kind {
             values.retain(|value| !value.is_empty());
         }
     }
 }
 
+/// An argument that starts a source: `:::`, `:::+`, `::::` or `::::+`.
 #[derive(Debug, Clone, Copy)]
-struct Separator {
-    is_files: bool,
+struct SourceSeparator {
+    introduces_files: bool,
     is_linked: bool,
 }
 
-impl Separator {
-    fn of(word: &OsStr, separator: &OsStr, files: &OsStr) -> Option<Self> {
-        let bytes = word.as_bytes();
-        let values = separator.as_bytes();
-        let linked = |marks: &[u8]| bytes.strip_prefix(marks) == Some(b"+");
+impl SourceSeparator {
+    fn parse(arg: &OsStr, separator: &OsStr, file_separator: &OsStr) -> Option<Self> {
+        let bytes = arg.as_bytes();
+        let value_separator = separator.as_bytes();
+        let is_linked_form = |prefix: &[u8]| bytes.strip_prefix(prefix) == Some(b"+");
         match bytes {
-            _ if bytes == values => Some(Self { is_files: false, is_linked: false }),
-            _ if linked(values) => Some(Self { is_files: false, is_linked: true }),
-            _ if word == files => Some(Self { is_files: true, is_linked: false }),
-            _ if linked(files.as_bytes()) => Some(Self { is_files: true, is_linked: true }),
+            _ if bytes == value_separator => Some(Self { introduces_files: false, is_linked: false }),
+            _ if is_linked_form(value_separator) => Some(Self { introduces_files: false, is_linked: true }),
+            _ if arg == file_separator => Some(Self { introduces_files: true, is_linked: false }),
+            _ if is_linked_form(file_separator.as_bytes()) => Some(Self { introduces_files: true, is_linked: true }),
             _ => None,
         }
     }
@@ -71,27 +73,35 @@ impl Separator {
 mod tests {
     use super::*;
 
-    fn words(text: &str) -> Vec<OsString> {
+    fn args(text: &str) -> Vec<OsString> {
         text.split(' ').map(OsString::from).collect()
     }
 
-    fn values(values: &[&str], is_linked: bool) -> Source {
+    fn value_source(values: &[&str]) -> ListSource {
         let values = values.iter().map(|value| value.as_bytes().to_vec()).collect();
-        Source { kind: SourceKind::Values(values), is_linked }
+        ListSource { kind: ListSourceKind::Values(values), is_linked: false }
+    }
+
+    fn linked_source(values: &[&str]) -> ListSource {
+        ListSource { is_linked: true, ..value_source(values) }
     }
 
     #[test]
-    fn the_command_ends_at_the_first_source_and_every_word_after_it_is_a_value() {
-        let (command, sources) = split(&words("echo -- -x ::: -a --json :::+ 1 2 :::: f g"), OsStr::new(":::"), None);
-        assert_eq!(command, words("echo -- -x"));
-        let file = |name: &str| Source { kind: SourceKind::File(name.into()), is_linked: false };
-        assert_eq!(sources, [values(&["-a", "--json"], false), values(&["1", "2"], true), file("f"), file("g")]);
+    fn arguments_after_first_separator_are_values() {
+        let (command, sources) =
+            split_command(&args("echo -- -x ::: -a --json :::+ 1 2 :::: f g"), OsStr::new(":::"), None);
+        assert_eq!(command, args("echo -- -x"));
+        let file_source = |name: &str| ListSource { kind: ListSourceKind::File(name.into()), is_linked: false };
+        assert_eq!(
+            sources,
+            [value_source(&["-a", "--json"]), linked_source(&["1", "2"]), file_source("f"), file_source("g")]
+        );
     }
 
     #[test]
-    fn another_separator_replaces_the_usual_one() {
-        let (command, sources) = split(&words("echo ::: ,, a ,,+ b"), OsStr::new(",,"), None);
-        assert_eq!(command, words("echo :::"));
-        assert_eq!(sources, [values(&["a"], false), values(&["b"], true)]);
+    fn custom_separator_replaces_default() {
+        let (command, sources) = split_command(&args("echo ::: ,, a ,,+ b"), OsStr::new(",,"), None);
+        assert_eq!(command, args("echo :::"));
+        assert_eq!(sources, [value_source(&["a"]), linked_source(&["b"])]);
     }
 }

@@ -1,4 +1,4 @@
-//! `--pipe` and `--pipepart`: the options that split an input into chunks, one for the stdin of each task.
+//! `--pipe` and `--pipepart`: split the input into chunks, each of which becomes the stdin of one task.
 
 use std::ffi::OsString;
 use std::fs;
@@ -9,17 +9,17 @@ use std::path::Path;
 use clap::{ArgGroup, Args};
 use titan_config::text::printable;
 use titan_config::units::{UnitError, parse_size};
-use titan_config::values::lines::End;
-use titan_config::values::records::Records;
-use titan_config::values::split::{HeaderRule, Splitting};
-use titan_spec::batch::{Source, SourceKind, Stdin};
+use titan_config::values::lines::ValueDelimiter;
+use titan_config::values::records::RecordFormat;
+use titan_config::values::split::{HeaderRule, SplitRules};
+use titan_spec::batch::{ListSource, ListSourceKind, StdinSpec};
 use titan_spec::paths::FileVersion;
 
-use crate::exit::{self, Failure};
+use crate::exit::{self, CliError};
 
-/// The default size of a chunk is in this range. Large ones start fewer tasks, but are repeated whole after a failure.
+/// Range of the default chunk size. Larger chunks need fewer tasks, but more work is repeated after a failure.
 const DEFAULT_BLOCK_BYTES: RangeInclusive<u64> = (1 << 20)..=(64 << 20);
-/// Default number of chunks of a file for each slot: enough to balance hosts of different speeds.
+/// Default number of chunks per slot when splitting a file. This is enough to balance hosts of different speeds.
 const CHUNKS_PER_SLOT: u64 = 10;
 
 #[derive(Debug, Args)]
@@ -37,7 +37,7 @@ pub(crate) struct SplitOptions {
     /// Size of a chunk, extended to the end of its last record; -N sets a number of records instead [default: 1M; with
     /// --pipepart, up to 64M, for ten chunks per slot]
     #[arg(long, aliases = ["block-size", "blocksize"], value_name = "SIZE", requires = "split")]
-    #[arg(value_parser = parse_block, allow_hyphen_values = true)]
+    #[arg(value_parser = parse_block_size, allow_hyphen_values = true)]
     block: Option<u64>,
     /// Number of lines that form one record
     #[arg(short = 'L', long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
@@ -51,34 +51,34 @@ pub(crate) struct SplitOptions {
     recend: Option<String>,
 }
 
-/// The options for values that also apply to chunks.
-pub(super) struct Shared<'a> {
+/// The settings outside [`SplitOptions`] that affect how the input is split.
+pub(super) struct SplitContext<'a> {
     pub(super) records_per_task: Option<u32>,
     pub(super) header: Option<&'a str>,
     pub(super) is_csv: bool,
-    pub(super) separator: Option<&'a OsString>,
-    pub(super) end: End,
-    /// Size of the input for each slot, or 0 if it is not known.
+    pub(super) column_separator: Option<&'a OsString>,
+    pub(super) delimiter: ValueDelimiter,
+    /// Input size divided by the number of slots, or 0 if the size is unknown.
     pub(super) bytes_per_slot: u64,
 }
 
 #[derive(Debug, thiserror::Error)]
-enum BlockError {
+enum BlockSizeError {
     #[error("a number of chunks per slot is not supported: specify a size")]
     Negative,
     #[error("the size must be at least one byte")]
     Zero,
     #[error(transparent)]
-    Size(#[from] UnitError),
+    Invalid(#[from] UnitError),
 }
 
-fn parse_block(text: &str) -> Result<u64, BlockError> {
-    // As in GNU parallel, a lowercase prefix alone is a power of 1000.
+fn parse_block_size(text: &str) -> Result<u64, BlockSizeError> {
+    // As in GNU parallel, a lowercase suffix such as `k` means a power of 1000.
     let unit = if text.ends_with(['k', 'm', 'g', 't']) { "B" } else { "" };
     match parse_size(&format!("{text}{unit}")) {
-        _ if text.starts_with('-') => Err(BlockError::Negative),
-        Ok(0) => Err(BlockError::Zero),
-        parsed => Ok(parsed?),
+        _ if text.starts_with('-') => Err(BlockSizeError::Negative),
+        Ok(0) => Err(BlockSizeError::Zero),
+        result => Ok(result?),
     }
 }
 
@@ -88,93 +88,104 @@ impl SplitOptions {
     }
 
     /// Returns the rules for splitting, or `None` if the input is a list of values.
-    pub(super) fn rules(&self, shared: &Shared<'_>) -> Result<Option<Splitting>, Failure> {
+    pub(super) fn rules(&self, context: &SplitContext<'_>) -> Result<Option<SplitRules>, CliError> {
         if !self.is_active() {
             if self.max_lines.is_some() {
-                return Err(usage("-L requires --pipe or --pipepart", "use -n N to pass N values to each task"));
+                return Err(usage_error("-L requires --pipe or --pipepart", "use -n N to pass N values to each task"));
             }
-            if shared.header.is_some_and(|header| header != ":") {
-                return Err(usage("--header must be ':' without --pipe or --pipepart", "use --header :"));
+            if context.header.is_some_and(|header| header != ":") {
+                return Err(usage_error("--header must be ':' without --pipe or --pipepart", "use --header :"));
             }
             return Ok(None);
         }
-        let header = match shared.header {
-            None => HeaderRule::Lines(shared.is_csv.into()),
-            Some(text) => HeaderRule::parse(text).map_err(|problem| {
-                let problem = format!("invalid --header '{}': {problem}", printable(text));
-                usage(problem, "use ':' for one line, a number of lines, or a regular expression")
+        let header = match context.header {
+            None => HeaderRule::Lines(context.is_csv.into()),
+            Some(text) => HeaderRule::parse(text).map_err(|error| {
+                let message = format!("invalid --header '{}': {error}", printable(text));
+                usage_error(message, "use ':' for one line, a number of lines, or a regular expression")
             })?,
         };
-        let min_bytes = match (shared.records_per_task, self.block) {
-            (Some(0), _) => return Err(usage("-N must be at least 1 when splitting input", "use -N1")),
+        let min_bytes = match (context.records_per_task, self.block) {
+            (Some(0), _) => return Err(usage_error("-N must be at least 1 when splitting input", "use -N1")),
             (Some(_), _) => 0,
             (None, Some(block)) => block,
-            (None, None) => (shared.bytes_per_slot / CHUNKS_PER_SLOT)
+            (None, None) => (context.bytes_per_slot / CHUNKS_PER_SLOT)
                 .clamp(*DEFAULT_BLOCK_BYTES.start(), *DEFAULT_BLOCK_BYTES.end()),
         };
-        let multiple = u64::from(shared.records_per_task.unwrap_or(1)) * u64::from(self.max_lines.unwrap_or(1));
-        Ok(Some(Splitting { records: self.records(shared)?, header, min_bytes, multiple }))
+        let record_multiple = u64::from(context.records_per_task.unwrap_or(1)) * u64::from(self.max_lines.unwrap_or(1));
+        Ok(Some(SplitRules { records: self.record_format(context)?, header, min_bytes, record_multiple }))
     }
 
-    fn records(&self, shared: &Shared<'_>) -> Result<Records, Failure> {
-        match (shared.is_csv, shared.separator.map(|separator| separator.as_bytes())) {
-            (true, None) => return Ok(Records::csv(None)),
-            (true, Some(b"\\t")) => return Ok(Records::csv(Some(b'\t'))),
-            (true, Some([separator] | [b'\\', separator])) => return Ok(Records::csv(Some(*separator))),
-            (true, Some(_)) => return Err(usage("--colsep must be one character with --csv", "as in --colsep ';'")),
+    fn record_format(&self, context: &SplitContext<'_>) -> Result<RecordFormat, CliError> {
+        match (context.is_csv, context.column_separator.map(|separator| separator.as_bytes())) {
+            (true, None) => return Ok(RecordFormat::csv(None)),
+            (true, Some(b"\\t")) => return Ok(RecordFormat::csv(Some(b'\t'))),
+            (true, Some([separator] | [b'\\', separator])) => return Ok(RecordFormat::csv(Some(*separator))),
+            (true, Some(_)) => {
+                return Err(usage_error("--colsep must be one character with --csv", "as in --colsep ';'"));
+            }
             (false, Some(_)) => {
-                return Err(usage("--colsep has no effect on chunks without --csv", "add --csv, or remove --colsep"));
+                return Err(usage_error(
+                    "--colsep has no effect on chunks without --csv",
+                    "add --csv, or remove --colsep",
+                ));
             }
             (false, None) => {}
         }
-        let end = match (&self.recend, &shared.end) {
-            (Some(text), _) => unescaped("--recend", text)?,
-            (None, End::Text(delimiter)) => delimiter.clone(),
+        let end = match (&self.recend, &context.delimiter) {
+            (Some(text), _) => unescape("--recend", text)?,
+            (None, ValueDelimiter::Text(delimiter)) => delimiter.clone(),
             (None, _) if self.recstart.is_some() => Vec::new(),
             (None, _) => b"\n".to_vec(),
         };
-        Ok(Records::Delimited { end, start: unescaped("--recstart", self.recstart.as_deref().unwrap_or_default())? })
+        Ok(RecordFormat::Delimited {
+            end,
+            start: unescape("--recstart", self.recstart.as_deref().unwrap_or_default())?,
+        })
     }
 
-    /// Checks the sources, and returns the stdin of the tasks. `None` if the input is a list of values.
-    pub(super) fn stdin(&self, sources: &[Source]) -> Result<Option<Stdin>, Failure> {
+    /// Validates the sources, and returns the stdin of the tasks. Returns `None` if the input is a list of values.
+    pub(super) fn chunk_stdin(&self, sources: &[ListSource]) -> Result<Option<StdinSpec>, CliError> {
         let file = match sources {
             _ if !self.is_active() => return Ok(None),
-            [Source { kind: SourceKind::File(path), .. }] => Some(path),
+            [ListSource { kind: ListSourceKind::File(path), .. }] => Some(path),
             _ => None,
         };
         match file {
-            Some(path) if self.pipe && path.as_os_str() == "-" => Ok(Some(Stdin::PipeChunk)),
+            Some(path) if self.pipe && path.as_os_str() == "-" => Ok(Some(StdinSpec::PipeChunk)),
             _ if self.pipe => {
-                Err(usage("--pipe reads stdin, and takes no values", "to split a file, use --pipepart -a FILE"))
+                Err(usage_error("--pipe reads stdin, and takes no values", "to split a file, use --pipepart -a FILE"))
             }
             Some(path) if path.as_os_str() != "-" => {
-                Ok(Some(Stdin::FileChunk { path: path.clone(), version: version_of(path)? }))
+                Ok(Some(StdinSpec::FileChunk { path: path.clone(), version: read_file_version(path)? }))
             }
-            _ => Err(usage("--pipepart needs exactly one file", "use --pipepart -a FILE, or --pipe to split stdin")),
+            _ => Err(usage_error(
+                "--pipepart needs exactly one file",
+                "use --pipepart -a FILE, or --pipe to split stdin",
+            )),
         }
     }
 }
 
-fn version_of(path: &Path) -> Result<FileVersion, Failure> {
+fn read_file_version(path: &Path) -> Result<FileVersion, CliError> {
     let name = printable(&path.to_string_lossy());
     let metadata =
-        fs::metadata(path).map_err(|error| Failure::plain(exit::USAGE, format!("cannot read {name}: {error}")))?;
-    // Files in /proc report a size of 0, and /dev/fd paths mean nothing to an agent.
+        fs::metadata(path).map_err(|error| CliError::new(exit::USAGE, format!("cannot read {name}: {error}")))?;
+    // Files in `/proc` report a size of 0, and an agent cannot open this process's `/dev/fd` paths.
     if !metadata.is_file() || path.starts_with("/dev/fd") || path.starts_with("/dev/stdin") || path.starts_with("/proc")
     {
-        return Err(usage(format!("--pipepart: {name} is not a regular file"), "use --pipe to split a stream"));
+        return Err(usage_error(format!("--pipepart: {name} is not a regular file"), "use --pipe to split a stream"));
     }
-    Ok(FileVersion::of(&metadata))
+    Ok(FileVersion::from_metadata(&metadata))
 }
 
-fn unescaped(option: &str, text: &str) -> Result<Vec<u8>, Failure> {
-    End::unescaped(text).ok_or_else(|| {
-        let problem = format!("invalid {option} '{}'", printable(text));
-        usage(problem, "use literal characters or the escapes \\n, \\r, \\t, \\0 and \\x1e")
+fn unescape(option: &str, text: &str) -> Result<Vec<u8>, CliError> {
+    ValueDelimiter::unescape(text).ok_or_else(|| {
+        let message = format!("invalid {option} '{}'", printable(text));
+        usage_error(message, "use literal characters or the escapes \\n, \\r, \\t, \\0 and \\x1e")
     })
 }
 
-fn usage(problem: impl std::fmt::Display, hint: &str) -> Failure {
-    Failure::hinted(exit::USAGE, problem.to_string(), hint)
+fn usage_error(message: impl std::fmt::Display, hint: &str) -> CliError {
+    CliError::with_hint(exit::USAGE, message.to_string(), hint)
 }

@@ -1,76 +1,83 @@
-//! Checks of options and outputs before any host is contacted.
+//! Validates a kernel's output targets before any host is contacted.
 
 use std::io::{self, IsTerminal};
 
-use kernels::{OutputKind, OutputSpec, Plan};
+use kernels::{KernelPlan, OutputKind, OutputSpec};
 use titan_engine::image_format;
 use titan_engine::sinks::video;
-use titan_lifecycle::kernel::plan;
+use titan_lifecycle::kernel::build_plan;
 use titan_platform::INSTALL_COMMAND;
-use titan_spec::batch::job::{KernelRun, Target};
+use titan_spec::batch::job::{KernelRun, OutputTarget};
 
-use crate::exit::{self, Failure};
-use crate::tell::to_stderr;
+use crate::exit::{self, CliError};
+use crate::stdio::print_stderr;
 
-/// Checks whether the outputs that are to go to stdout can.
-pub(super) fn stdout(run: &KernelRun, json: bool) -> Result<(), Failure> {
-    match run.outputs.values().filter(|target| **target == Target::Stdout).count() {
+/// Checks that at most one output goes to stdout, and that stdout can accept it.
+pub(super) fn check_stdout_target(run: &KernelRun, json: bool) -> Result<(), CliError> {
+    match run.outputs.values().filter(|target| **target == OutputTarget::Stdout).count() {
         0 => Ok(()),
-        1 if json => Err(Failure::hinted(
+        1 if json => Err(CliError::with_hint(
             exit::USAGE,
             "cannot write an output to stdout with --json",
             "specify a file instead of -",
         )),
-        1 if io::stdout().is_terminal() => Err(Failure::hinted(
+        1 if io::stdout().is_terminal() => Err(CliError::with_hint(
             exit::USAGE,
             "cannot write the output to stdout: stdout is a terminal",
             "specify a file instead of -, or pipe stdout to another program",
         )),
         1 => Ok(()),
-        _ => Err(Failure::plain(exit::USAGE, "only one output can be written to stdout")),
+        _ => Err(CliError::new(exit::USAGE, "only one output can be written to stdout")),
     }
 }
 
-/// Checks whether films can be encoded here. Without an encoder their frames go to a folder.
-pub(super) fn films(run: &mut KernelRun) -> Result<(), Failure> {
+/// Checks that video outputs can be encoded locally.
+///
+/// If no encoder is installed, replaces each video output with a directory of frames.
+pub(super) fn check_video_encoding(run: &mut KernelRun) -> Result<(), CliError> {
     let specs = kernels::find(&run.kernel).map_or(&[][..], |kernel| kernel.outputs());
     for OutputSpec { name, kind, .. } in specs {
-        let (OutputKind::Film { frames }, Some(Target::Film(path))) = (kind, run.outputs.get(*name)) else { continue };
+        let (OutputKind::Video { fallback_output }, Some(OutputTarget::Video(path))) = (kind, run.outputs.get(*name))
+        else {
+            continue;
+        };
         let path = path.clone();
-        let format = video::format_of(&path).map_err(|hint| {
-            let problem =
+        let format = video::container_format(&path).map_err(|hint| {
+            let message =
                 format!("--{name} {}: cannot determine the video format from the file extension", path.display());
-            Failure::hinted(exit::USAGE, problem, hint)
+            CliError::with_hint(exit::USAGE, message, hint)
         })?;
-        if titan_launch::child::is_program(video::ENCODER) {
-            video::codec_warning(format).inspect(|warning| to_stderr(&format!("titan: {warning}")));
+        if titan_launch::child::program_exists(video::ENCODER) {
+            video::codec_warning(format).inspect(|warning| print_stderr(&format!("titan: {warning}")));
             continue;
         }
-        let plan = plan(run)?;
+        let plan = build_plan(run)?;
         run.outputs.remove(*name);
-        let folder = path.with_extension("");
-        let given = run.outputs.entry((*frames).to_owned()).or_insert_with(|| Target::Folder(folder));
-        let folder = given.path().unwrap_or(&path);
-        to_stderr(&format!(
+        let frames_dir = path.with_extension("");
+        let frames_target =
+            run.outputs.entry((*fallback_output).to_owned()).or_insert_with(|| OutputTarget::Directory(frames_dir));
+        let frames_dir = frames_target.path().unwrap_or(&path);
+        print_stderr(&format!(
             "titan: {0} is not installed, so the frames will be saved as images in {1}/; to encode the video, install \
              {0} ({INSTALL_COMMAND} {0}) and run: {2}",
             video::ENCODER,
-            folder.display(),
-            video::command(folder, plan.frames_per_second().unwrap_or(25), plan.frames(), &path),
+            frames_dir.display(),
+            video::manual_encode_command(frames_dir, plan.frames_per_second().unwrap_or(25), plan.frame_count(), &path),
         ));
     }
     Ok(())
 }
 
-/// Refuses a folder named `-`: cannot write a directory to stdout, and hardly anybody means such a name.
-pub(super) fn folders(run: &KernelRun) -> Result<(), Failure> {
-    let is_dash = |target: &Target| matches!(target, Target::Folder(path) if path.as_os_str() == "-");
+/// Rejects `-` as an output directory. A directory cannot be written to stdout, and the user is unlikely to want a
+/// directory of that name.
+pub(super) fn check_directories(run: &KernelRun) -> Result<(), CliError> {
+    let is_dash = |target: &OutputTarget| matches!(target, OutputTarget::Directory(path) if path.as_os_str() == "-");
     match run.outputs.iter().find(|(_, target)| is_dash(target)) {
         Some((name, _)) => {
-            let problem = format!("--{name}: cannot write a directory to stdout");
-            Err(Failure::hinted(
+            let message = format!("--{name}: cannot write a directory to stdout");
+            Err(CliError::with_hint(
                 exit::USAGE,
-                problem,
+                message,
                 "specify a directory instead of -; use ./- for a directory named -",
             ))
         }
@@ -78,11 +85,11 @@ pub(super) fn folders(run: &KernelRun) -> Result<(), Failure> {
     }
 }
 
-/// Checks that each file can have the format that its extension names.
-pub(super) fn formats(plan: &dyn Plan, run: &KernelRun) -> Result<(), Failure> {
+/// Checks that each output file can be written in the format implied by its extension.
+pub(super) fn check_image_formats(plan: &dyn KernelPlan, run: &KernelRun) -> Result<(), CliError> {
     for (name, target) in &run.outputs {
-        if let Target::File(path) = target {
-            image_format::check(plan, name, path)?;
+        if let OutputTarget::File(path) = target {
+            image_format::check_output(plan, name, path)?;
         }
     }
     Ok(())

@@ -1,12 +1,11 @@
-//! `titan run KERNEL`: checks what can be checked here, then runs the kernel on all hosts.
+//! `titan run`: validates a kernel's options and outputs locally, then runs the kernel on all hosts.
 //!
-//! # Layout
-//! - [`kernel`]: the options of each kernel; this file: from them to a batch.
-//! - [`checks`]: options and outputs.
-//! - [`precomputed`]: passes what planning has computed to local agents.
+//! - [`kernel_args`]: builds a subcommand for each kernel and parses its options.
+//! - [`checks`]: validates the output targets.
+//! - [`precomputed`]: shares data computed during planning with local agents.
 
 mod checks;
-mod kernel;
+mod kernel_args;
 mod precomputed;
 
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -14,23 +13,23 @@ use std::thread;
 use std::time::Duration;
 
 use clap::Args;
-use kernels::Plan;
+use kernels::KernelPlan;
 use titan_config::cluster::Host;
-use titan_config::text::counted;
+use titan_config::text::pluralize;
 use titan_config::units::human_size;
-use titan_lifecycle::{NewBatch, kernel as kernel_checks};
+use titan_lifecycle::{NewBatch, kernel};
 use titan_spec::batch::job::KernelRun;
-use titan_spec::batch::{Batch, Kind, Run};
+use titan_spec::batch::{Batch, BatchKind, RunSpec};
 
 use super::frontend;
-use crate::exit::{self, Failure};
+use crate::exit::{self, CliError};
 use crate::options::CommonOptions;
-use crate::tell::{print, to_stderr};
-use kernel::KernelChoice;
-use precomputed::Precomputed;
+use crate::stdio::{print, print_stderr};
+use kernel_args::KernelChoice;
+use precomputed::PrecomputedFile;
 
-/// Time for which a plan may be made without a word.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// If planning takes longer than this, a notice is printed.
+const PLANNING_NOTICE_DELAY: Duration = Duration::from_secs(1);
 
 /// Run a built-in computation (a kernel), such as rendering an image
 #[derive(Debug, Args)]
@@ -58,65 +57,68 @@ Examples:
   titan run mandelbrot --hosts host1,host2 -o out.png  # render on two hosts over SSH
   titan run mandelbrot -h                              # show the kernel's options";
 
-pub(super) fn run(args: &RunArgs) -> Result<u8, Failure> {
-    let typed = args.kernel.known()?;
-    let mut batch = args.common.new_batch(&typed.kernel, Kind::Kernel)?;
+pub(super) fn run(args: &RunArgs) -> Result<u8, CliError> {
+    let requested_run = args.kernel.kernel_run()?;
+    let mut batch = args.common.new_batch(&requested_run.kernel, BatchKind::Kernel)?;
     let slots = batch.cluster.hosts.iter().map(Host::guessed_slots).fold(0, u32::saturating_add);
-    let mut run = KernelRun { slots, ..typed.clone() };
-    checks::films(&mut run)?;
+    let mut run = KernelRun { slots, ..requested_run.clone() };
+    checks::check_video_encoding(&mut run)?;
     if !args.dry_run {
-        checks::stdout(&run, batch.printing.json)?;
+        checks::check_stdout_target(&run, batch.output.json)?;
     }
-    checks::folders(&run)?;
-    let plan = plan(&run, batch.printing.verbosity.is_quiet())?;
-    run.options.extend(plan.found().into_iter().map(|(name, value)| (name.to_owned(), value)));
-    if !batch.printing.verbosity.is_quiet() {
-        plan.notices().iter().for_each(|notice| to_stderr(&format!("titan: {notice}")));
+    checks::check_directories(&run)?;
+    let plan = plan_with_notice(&run, batch.output.verbosity.is_quiet())?;
+    run.options.extend(plan.resolved_options().into_iter().map(|(name, value)| (name.to_owned(), value)));
+    if !batch.output.verbosity.is_quiet() {
+        plan.notices().iter().for_each(|notice| print_stderr(&format!("titan: {notice}")));
     }
-    checks::formats(&*plan, &run)?;
+    checks::check_image_formats(&*plan, &run)?;
     if args.dry_run {
         return dry_run(&*plan, &batch);
     }
-    kernel_checks::targets_writable(&run, &batch.folder)?;
-    kernel_checks::local_memory(&*plan, &batch.cluster)?;
+    kernel::check_outputs_writable(&run, &batch.working_dir)?;
+    kernel::check_local_memory(&*plan, &batch.cluster)?;
     batch.jobs = vec![run.clone().into()];
-    let mut open =
+    let mut open_batch =
         NewBatch::create(batch, frontend::start_options(&args.common.state), frontend::terminal())?.open()?;
-    kernel_checks::space::check(&*plan, open.directory.path(), &run, &open.batch.folder)?;
-    let _precomputed = Precomputed::share(plan, open.directory.path(), &mut open.batch.cluster);
-    Ok(crate::batch::run(open, &args.common.state)?)
+    kernel::disk_space::check(&*plan, open_batch.directory.path(), &run, &open_batch.batch.working_dir)?;
+    let _precomputed = PrecomputedFile::share(plan, open_batch.directory.path(), &mut open_batch.batch.cluster);
+    Ok(crate::batch::run(open_batch, &args.common.state)?)
 }
 
-/// Makes the kernel's plan, and says what takes so long if it does.
-fn plan(run: &KernelRun, is_quiet: bool) -> Result<Box<dyn Plan>, Failure> {
-    let (made, waits) = mpsc::channel::<()>();
+/// Plans the kernel run, and prints a notice if planning is slow.
+fn plan_with_notice(run: &KernelRun, is_quiet: bool) -> Result<Box<dyn KernelPlan>, CliError> {
+    let (done_tx, done_rx) = mpsc::channel::<()>();
     let kernel = kernels::find(&run.kernel).filter(|_| !is_quiet);
     thread::spawn(move || {
-        if let (Some(kernel), Err(RecvTimeoutError::Timeout)) = (kernel, waits.recv_timeout(PATIENCE)) {
-            to_stderr(&format!("titan: {} {}", kernel.name(), kernel.planning()));
+        if let (Some(kernel), Err(RecvTimeoutError::Timeout)) = (kernel, done_rx.recv_timeout(PLANNING_NOTICE_DELAY)) {
+            print_stderr(&format!("titan: {} {}", kernel.name(), kernel.planning_message()));
         }
     });
-    let plan = kernel_checks::plan(run);
-    drop(made);
+    let plan = kernel::build_plan(run);
+    drop(done_tx);
     Ok(plan?)
 }
 
-/// Checks the outputs of a resumed batch that go to stdout.
-pub(super) fn check_stdout(batch: &Batch) -> Result<(), Failure> {
+/// Checks that a resumed batch can write its kernel outputs to stdout.
+pub(super) fn check_stdout(batch: &Batch) -> Result<(), CliError> {
     batch.jobs.iter().try_for_each(|job| match &job.run {
-        Run::Kernel(run) => checks::stdout(run, batch.printing.json),
+        RunSpec::Kernel(run) => checks::check_stdout_target(run, batch.output.json),
         _ => Ok(()),
     })
 }
 
-fn dry_run(plan: &dyn Plan, batch: &Batch) -> Result<u8, Failure> {
-    if batch.printing.json {
+fn dry_run(plan: &dyn KernelPlan, batch: &Batch) -> Result<u8, CliError> {
+    if batch.output.json {
         let hint = "remove --json; a dry run prints one line per task";
-        return Err(Failure::hinted(exit::USAGE, "--json cannot be used with --dry-run", hint));
+        return Err(CliError::with_hint(exit::USAGE, "--json cannot be used with --dry-run", hint));
     }
-    super::dry_run::show_place(batch);
-    let tasks = 0..plan.tasks();
-    let results = human_size(tasks.clone().map(|task| plan.result_bytes(task)).sum());
-    to_stderr(&format!("  {}, no files to upload, {results} of results", counted(plan.tasks().into(), "task")));
-    print(tasks.map(|task| plan.describe(task) + "\n").collect::<String>())
+    super::dry_run::print_hosts(batch);
+    let tasks = 0..plan.task_count();
+    let result_size = human_size(tasks.clone().map(|task| plan.result_bytes(task)).sum());
+    print_stderr(&format!(
+        "  {}, no files to upload, {result_size} of results",
+        pluralize(plan.task_count().into(), "task")
+    ));
+    print(tasks.map(|task| plan.describe_task(task) + "\n").collect::<String>())
 }

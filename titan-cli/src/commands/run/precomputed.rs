@@ -1,25 +1,27 @@
-//! Passes what planning has computed, such as a reference orbit, to the agents on this machine, so that they need not compute it again.
+//! Shares data computed during planning, such as a reference orbit, with local agents so that they do not recompute it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use kernels::Plan;
+use kernels::KernelPlan;
 use titan_agent::PRECOMPUTED_VARIABLE;
 use titan_config::cluster::{Cluster, Host, Reach};
 
 /// Name of the file in the batch's directory.
-const FILE: &str = "precomputed";
+const FILE_NAME: &str = "precomputed";
 
-/// The file with the data. It is removed on drop.
-pub(super) struct Precomputed(PathBuf);
+/// A file that holds the precomputed data. It is removed on drop.
+pub(super) struct PrecomputedFile(PathBuf);
 
-impl Precomputed {
-    /// Writes the plan's data and tells local hosts where it is. If that fails, agents compute the data themselves.
+impl PrecomputedFile {
+    /// Writes the plan's precomputed data to a file, and passes the path to local hosts in an environment variable.
+    ///
+    /// Returns `None` if there is nothing to share or the write fails. Agents then compute the data themselves.
     #[expect(clippy::needless_pass_by_value, reason = "frees the plan's copy of the data")]
-    pub(super) fn share(plan: Box<dyn Plan>, directory: &Path, cluster: &mut Cluster) -> Option<Self> {
+    pub(super) fn share(plan: Box<dyn KernelPlan>, batch_dir: &Path, cluster: &mut Cluster) -> Option<Self> {
         let is_local = |host: &Host| matches!(host.reach, Reach::Local);
-        let data = cluster.hosts.iter().any(is_local).then(|| plan.precomputed())??;
-        let file = Self(std::path::absolute(directory.join(FILE)).ok()?);
+        let data = cluster.hosts.iter().any(is_local).then(|| plan.precomputed_data())??;
+        let file = Self(std::path::absolute(batch_dir.join(FILE_NAME)).ok()?);
         fs::write(&file.0, data).ok()?;
         for host in cluster.hosts.iter_mut().filter(|host| is_local(host)) {
             host.env.insert(PRECOMPUTED_VARIABLE.to_owned(), file.0.to_str()?.to_owned());
@@ -28,7 +30,7 @@ impl Precomputed {
     }
 }
 
-impl Drop for Precomputed {
+impl Drop for PrecomputedFile {
     fn drop(&mut self) {
         let _ = fs::remove_file(&self.0);
     }

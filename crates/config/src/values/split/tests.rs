@@ -5,135 +5,162 @@ use proptest::prelude::*;
 use super::*;
 use crate::values::records::MAX_RECORD_BYTES;
 
-/// A stream that returns at most `step` bytes per read.
-struct Slow<R> {
+/// A stream that returns at most `max_read_bytes` bytes per read.
+struct ShortReader<R> {
     input: R,
-    step: usize,
+    max_read_bytes: usize,
 }
 
-impl<R: Read> Read for Slow<R> {
+impl<R: Read> Read for ShortReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let length = buffer.len().min(self.step);
+        let length = buffer.len().min(self.max_read_bytes);
         self.input.read(&mut buffer[..length])
     }
 }
 
-impl<R: Read> Skip for Slow<R> {
+impl<R: Read> SkipRead for ShortReader<R> {
     fn skip(&mut self, bytes: u64) -> io::Result<u64> {
         io::copy(&mut self.by_ref().take(bytes), &mut io::sink())
     }
 }
 
-fn rules(records: Records, min_bytes: u64, multiple: u64) -> Splitting {
-    Splitting { records, header: HeaderRule::Lines(0), min_bytes, multiple }
+fn rules(records: RecordFormat, min_bytes: u64, record_multiple: u64) -> SplitRules {
+    SplitRules { records, header: HeaderRule::Lines(0), min_bytes, record_multiple }
 }
 
-fn delimited(end: &str, start: &str) -> Records {
-    Records::Delimited { end: end.into(), start: start.into() }
+fn by_min_bytes(records: RecordFormat, min_bytes: u64) -> SplitRules {
+    rules(records, min_bytes, 1)
 }
 
-fn text_of(text: &str, Chunk { header_bytes, body }: &Chunk) -> String {
+fn by_record_count(records: RecordFormat, record_count: u64) -> SplitRules {
+    rules(records, 0, record_count)
+}
+
+fn one_record_per_chunk(records: RecordFormat) -> SplitRules {
+    by_record_count(records, 1)
+}
+
+fn delimited(end: &str, start: &str) -> RecordFormat {
+    RecordFormat::Delimited { end: end.into(), start: start.into() }
+}
+
+fn chunk_text(text: &str, InputChunk { header_bytes, body }: &InputChunk) -> String {
     format!("{}{}", &text[..*header_bytes as usize], &text[body.start as usize..body.end as usize])
 }
 
-/// Returns the stdin of each task. It must not depend on the size of reads, or on where a batch was resumed.
-fn split(text: &str, rules: &Splitting) -> Vec<String> {
-    let chunks = |step, after| -> Vec<Chunk> {
-        rules.chunks(Slow { input: text.as_bytes(), step }, after).map(Result::unwrap).collect()
+/// Returns the stdin of each task. Also asserts that the chunks do not depend on the read size or on where splitting
+/// resumes.
+fn split(text: &str, rules: &SplitRules) -> Vec<String> {
+    let read_chunks = |max_read_bytes, resume_after| -> Vec<InputChunk> {
+        rules.chunks(ShortReader { input: text.as_bytes(), max_read_bytes }, resume_after).map(Result::unwrap).collect()
     };
-    let all = chunks(usize::MAX, None);
-    for step in 1..4 {
-        assert_eq!(chunks(step, None), all, "reads of {step}");
+    let expected = read_chunks(usize::MAX, None);
+    for max_read_bytes in 1..4 {
+        assert_eq!(read_chunks(max_read_bytes, None), expected, "reads of {max_read_bytes}");
     }
-    for (index, chunk) in all.iter().enumerate() {
-        assert_eq!(chunks(2, Chunk::from_values(&chunk.to_values())), all[index + 1..], "after {chunk:?}");
+    for (index, chunk) in expected.iter().enumerate() {
+        assert_eq!(
+            read_chunks(2, InputChunk::from_values(&chunk.to_values())),
+            expected[index + 1..],
+            "after {chunk:?}"
+        );
     }
-    all.iter().map(|chunk| text_of(text, chunk)).collect()
+    expected.iter().map(|chunk| chunk_text(text, chunk)).collect()
 }
 
-fn error_of(input: impl Read, rules: &Splitting) -> String {
-    rules.chunks(Slow { input, step: usize::MAX }, None).find_map(Result::err).unwrap().to_string()
-}
-
-#[test]
-fn a_chunk_ends_at_the_first_line_end_after_the_block_size() {
-    assert_eq!(split("a\nbb\nccc\nd\ne", &rules(Records::lines(), 4, 1)), ["a\nbb\n", "ccc\n", "d\ne"]);
-    assert_eq!(split("", &rules(Records::lines(), 4, 1)), [""; 0]);
+fn first_error(input: impl Read, rules: &SplitRules) -> String {
+    rules.chunks(ShortReader { input, max_read_bytes: usize::MAX }, None).find_map(Result::err).unwrap().to_string()
 }
 
 #[test]
-fn records_can_be_counted() {
-    assert_eq!(split("1\n2\n3\n4\n5\n", &rules(Records::lines(), 0, 2)), ["1\n2\n", "3\n4\n", "5\n"]);
-    assert_eq!(split("1\n2\n3\n4\n5\n", &rules(Records::lines(), 5, 2)), ["1\n2\n3\n4\n", "5\n"]);
+fn chunk_ends_at_first_newline_after_min_bytes() {
+    assert_eq!(split("a\nbb\nccc\nd\ne", &by_min_bytes(RecordFormat::lines(), 4)), ["a\nbb\n", "ccc\n", "d\ne"]);
+    assert_eq!(split("", &by_min_bytes(RecordFormat::lines(), 4)), [""; 0]);
 }
 
 #[test]
-fn a_record_ends_between_its_end_and_the_next_start() {
+fn chunks_end_only_after_multiples_of_record_count() {
+    assert_eq!(split("1\n2\n3\n4\n5\n", &by_record_count(RecordFormat::lines(), 2)), ["1\n2\n", "3\n4\n", "5\n"]);
+    assert_eq!(
+        split("1\n2\n3\n4\n5\n", &SplitRules { record_multiple: 2, ..by_min_bytes(RecordFormat::lines(), 5) }),
+        ["1\n2\n3\n4\n", "5\n"]
+    );
+}
+
+#[test]
+fn boundary_lies_between_end_and_start_delimiters() {
     let text = "/foo, bar/, /baz, qux/,";
-    assert_eq!(split(text, &rules(delimited(", ", ""), 0, 1)), ["/foo, ", "bar/, ", "/baz, ", "qux/,"]);
-    assert_eq!(split(text, &rules(delimited("", "/"), 0, 1)), ["/foo, bar", "/, ", "/baz, qux", "/,"]);
-    assert_eq!(split(text, &rules(delimited(", ", "/"), 0, 1)), ["/foo, bar/, ", "/baz, qux/,"]);
-    assert_eq!(split("abcdefg", &rules(delimited("", ""), 3, 1)), ["abc", "def", "g"]);
-    assert_eq!(split("abcde", &rules(delimited("", ""), 0, 2)), ["ab", "cd", "e"]);
+    assert_eq!(split(text, &one_record_per_chunk(delimited(", ", ""))), ["/foo, ", "bar/, ", "/baz, ", "qux/,"]);
+    assert_eq!(split(text, &one_record_per_chunk(delimited("", "/"))), ["/foo, bar", "/, ", "/baz, qux", "/,"]);
+    assert_eq!(split(text, &one_record_per_chunk(delimited(", ", "/"))), ["/foo, bar/, ", "/baz, qux/,"]);
+    assert_eq!(split("abcdefg", &by_min_bytes(delimited("", ""), 3)), ["abc", "def", "g"]);
+    assert_eq!(split("abcde", &by_record_count(delimited("", ""), 2)), ["ab", "cd", "e"]);
 }
 
 #[test]
-fn each_chunk_gets_the_header() {
-    let with = |header| Splitting { header: HeaderRule::parse(header).unwrap(), ..rules(Records::lines(), 0, 1) };
-    assert_eq!(split("h\n1\n2\n", &with(":")), ["h\n1\n", "h\n2\n"]);
-    assert_eq!(split("h\ni\n1\n", &with("2")), ["h\ni\n1\n"]);
-    assert_eq!(split("%a\n%b\n1\n2\n", &with("(%.*\n)*")), ["%a\n%b\n1\n", "%a\n%b\n2\n"]);
-    assert_eq!(split("h\n", &with(":")), ["h\n"]);
-    assert_eq!(split("h\r1\r2\r", &Splitting { records: delimited("\r", ""), ..with(":") }), ["h\r1\r", "h\r2\r"]);
-    assert_eq!(error_of(&b"1\n"[..], &with("#")), "the input does not start with '#'");
+fn header_is_repeated_in_each_chunk() {
+    let with_header = |header| SplitRules {
+        header: HeaderRule::parse(header).unwrap(),
+        ..one_record_per_chunk(RecordFormat::lines())
+    };
+    assert_eq!(split("h\n1\n2\n", &with_header(":")), ["h\n1\n", "h\n2\n"]);
+    assert_eq!(split("h\ni\n1\n", &with_header("2")), ["h\ni\n1\n"]);
+    assert_eq!(split("%a\n%b\n1\n2\n", &with_header("(%.*\n)*")), ["%a\n%b\n1\n", "%a\n%b\n2\n"]);
+    assert_eq!(split("h\n", &with_header(":")), ["h\n"]);
+    assert_eq!(
+        split("h\r1\r2\r", &SplitRules { records: delimited("\r", ""), ..with_header(":") }),
+        ["h\r1\r", "h\r2\r"]
+    );
+    assert_eq!(first_error(&b"1\n"[..], &with_header("#")), "the input does not start with '#'");
     assert!(HeaderRule::parse("(").is_err());
 }
 
 #[test]
-fn a_csv_row_ends_only_outside_quoted_fields() {
+fn csv_row_ends_only_outside_quoted_fields() {
     let rows = ["\u{feff}\"a\nb\",c\r\n", "12\" pipe,x\n", "1, \"say \"\"\n\"\"\"\r", "\"\",\"\n\"\n", "\n", "last"];
-    assert_eq!(split(&rows.concat(), &rules(Records::csv(None), 0, 1)), rows);
-    assert_eq!(split("a;\"b\nc\n", &rules(Records::csv(Some(b',')), 0, 1)), ["a;\"b\n", "c\n"]);
+    assert_eq!(split(&rows.concat(), &one_record_per_chunk(RecordFormat::csv(None))), rows);
+    assert_eq!(split("a;\"b\nc\n", &one_record_per_chunk(RecordFormat::csv(Some(b',')))), ["a;\"b\n", "c\n"]);
 }
 
 #[test]
-fn the_csv_separator_is_that_of_the_first_row() {
+fn csv_separator_is_detected_from_first_row() {
     for rows in [["a,b\n", "1,x;\"y\n", "2,\"\n\"\n"], ["\"a,,\";b\n", "1,5;x,\"y\n", "2;\"\n\"\n"]] {
-        assert_eq!(split(&rows.concat(), &rules(Records::csv(None), 0, 1)), rows);
+        assert_eq!(split(&rows.concat(), &one_record_per_chunk(RecordFormat::csv(None))), rows);
     }
 }
 
 #[test]
-fn input_that_cannot_be_split_is_refused_with_its_position() {
-    let csv = rules(Records::csv(None), 0, 1);
-    assert_eq!(error_of(&b"a\n\"b\nc\n"[..], &csv), "the CSV row at byte 2 has an unclosed quote");
-    assert!(error_of(&b"\xff\xfea\0\n\0"[..], &csv).starts_with("UTF-16 text cannot be split"));
-    for (start, rules) in [(&b"a\n"[..], rules(Records::lines(), 0, 1)), (b"a\n\"", csv)] {
-        let endless = start.chain(io::repeat(b'x').take(2 * MAX_RECORD_BYTES));
-        assert!(error_of(endless, &rules).starts_with("the record near byte 2 exceeds the limit of 256"));
+fn unsplittable_input_is_rejected_with_offset() {
+    let csv = one_record_per_chunk(RecordFormat::csv(None));
+    assert_eq!(first_error(&b"a\n\"b\nc\n"[..], &csv), "the CSV row at byte 2 has an unclosed quote");
+    assert!(first_error(&b"\xff\xfea\0\n\0"[..], &csv).starts_with("UTF-16 text cannot be split"));
+    for (prefix, rules) in [(&b"a\n"[..], one_record_per_chunk(RecordFormat::lines())), (b"a\n\"", csv)] {
+        let oversized_input = prefix.chain(io::repeat(b'x').take(2 * MAX_RECORD_BYTES));
+        assert!(first_error(oversized_input, &rules).starts_with("the record near byte 2 exceeds the limit of 256"));
     }
 }
 
 proptest! {
     #[test]
-    fn csv_chunks_consist_of_whole_rows(
+    fn csv_chunks_consist_of_complete_rows(
         table in prop::collection::vec(prop::collection::vec("[a,\"\n\r ]{0,4}", 1..4), 1..12),
         min_bytes in 0..40_u64,
         count in 1..6_u64,
     ) {
-        let quoted = |cell: &String| format!("\"{}\"", cell.replace('"', "\"\""));
+        let quote = |cell: &String| format!("\"{}\"", cell.replace('"', "\"\""));
         let rows: Vec<String> =
-            table.iter().map(|row| row.iter().map(quoted).collect::<Vec<_>>().join(",") + "\n").collect();
-        let (text, header) = (rows.concat(), rows[0].len());
-        let rules = Splitting { header: HeaderRule::Lines(1), ..rules(Records::csv(None), min_bytes, 1) };
-        let divided = rules.divide(Slow { input: text.as_bytes(), step: 3 }, text.len() as u64, count).unwrap();
-        prop_assert_eq!(divided.len() as u64, count);
-        for chunks in [split(&text, &rules), divided.iter().map(|chunk| text_of(&text, chunk)).collect()] {
+            table.iter().map(|row| row.iter().map(quote).collect::<Vec<_>>().join(",") + "\n").collect();
+        let text = rows.concat();
+        let header_bytes = rows[0].len();
+        let rules = SplitRules { header: HeaderRule::Lines(1), ..by_min_bytes(RecordFormat::csv(None), min_bytes) };
+        let divided_chunks = rules.divide(ShortReader { input: text.as_bytes(), max_read_bytes: 3 }, text.len() as u64, count).unwrap();
+        prop_assert_eq!(divided_chunks.len() as u64, count);
+        for chunks in [split(&text, &rules), divided_chunks.iter().map(|chunk| chunk_text(&text, chunk)).collect()] {
             let mut joined = rows[0].clone();
             for chunk in chunks {
-                prop_assert_eq!(&chunk[..header], &rows[0]);
-                joined += &chunk[header..];
-                prop_assert!((1..=rows.len()).any(|count| rows[..count].concat() == joined));
+                prop_assert_eq!(&chunk[..header_bytes], &rows[0]);
+                joined += &chunk[header_bytes..];
+                prop_assert!((1..=rows.len()).any(|row_count| rows[..row_count].concat() == joined));
             }
             prop_assert_eq!(&joined, &text);
         }
@@ -141,9 +168,9 @@ proptest! {
 
     #[test]
     fn no_byte_is_lost_or_repeated(
-        text in "[ab\n]{0,40}", end in "[ab\n]{0,2}", start in "[ab]{0,2}", min_bytes in 0..9_u64, multiple in 1..4_u64,
+        text in "[ab\n]{0,40}", end in "[ab\n]{0,2}", start in "[ab]{0,2}", min_bytes in 0..9_u64, record_multiple in 1..4_u64,
     ) {
-        let chunks = split(&text, &rules(delimited(&end, &start), min_bytes, multiple));
+        let chunks = split(&text, &rules(delimited(&end, &start), min_bytes, record_multiple));
         prop_assert_eq!(chunks.concat(), text);
         for pair in chunks.windows(2) {
             prop_assert!(pair[0].ends_with(&end) && pair[0].len() as u64 >= min_bytes.max(1));

@@ -1,11 +1,12 @@
-//! Sends requests to a local process of Titan 0.2.0, which polls for one file per kind of request and never responds.
+//! Sends requests to a local process of Titan 0.2.0. That release polls for one file per kind of request, and never
+//! responds.
 
 use std::path::Path;
 use std::{fs, io};
 
-use titan_store::owner::Owner;
-use titan_store::request::Request;
-use titan_store::{mailbox, write_file};
+use titan_store::owner::BatchOwner;
+use titan_store::request::BatchRequest;
+use titan_store::{mailbox, write_private_file};
 use tokio::time::sleep;
 
 use crate::client::LOCAL_POLL_INTERVAL;
@@ -14,37 +15,40 @@ const CANCEL_FILE: &str = "cancel";
 const UPDATE_FILE: &str = "changes";
 const PROGRESS_FILE: &str = "live.json";
 
-/// Returns false, without sending, unless a process of Titan 0.2.0 runs the batch.
-pub(in crate::client) async fn request_locally(batch: &Path, request: &Request) -> io::Result<bool> {
-    if !is_run_by_legacy_process(batch).await {
+/// Sends `request` if a process of Titan 0.2.0 runs the batch. Otherwise, returns `false` without sending anything.
+pub(in crate::client) async fn try_send_request(batch_dir: &Path, request: &BatchRequest) -> io::Result<bool> {
+    if !is_run_by_legacy_process(batch_dir).await {
         return Ok(false);
     }
-    let (name, content) = match request {
-        Request::Cancel => (CANCEL_FILE, Vec::new()),
-        Request::UpdateServices(changes) => (UPDATE_FILE, serde_json::to_vec(changes)?),
-        Request::Ping => return Ok(true),
-        Request::ReadAllValues | Request::Pause { .. } | Request::Control { .. } => {
+    let (file_name, content) = match request {
+        BatchRequest::Cancel => (CANCEL_FILE, Vec::new()),
+        BatchRequest::UpdateServices(updates) => (UPDATE_FILE, serde_json::to_vec(updates)?),
+        BatchRequest::Ping => return Ok(true),
+        BatchRequest::ReadAllValues | BatchRequest::Pause { .. } | BatchRequest::Control { .. } => {
             return Err(io::Error::other("the batch is run by Titan 0.2.0; interrupt that process, and try again"));
         }
     };
-    let temporary = batch.join(format!("{name}.new"));
-    write_file(&temporary, &content)?;
-    fs::rename(&temporary, batch.join(name)).map(|()| true)
+    let temp_path = batch_dir.join(format!("{file_name}.new"));
+    write_private_file(&temp_path, &content)?;
+    fs::rename(&temp_path, batch_dir.join(file_name)).map(|()| true)
 }
 
-/// A missing mailbox proves nothing: a current process also lacks one just after it takes the lock and just before it
-/// releases it. But only a legacy process reports progress without one, so this waits for its next report.
-async fn is_run_by_legacy_process(batch: &Path) -> bool {
-    let reported_at = || fs::metadata(batch.join(PROGRESS_FILE)).and_then(|metadata| metadata.modified()).ok();
-    let holder = || if let Owner::Process(holder) = Owner::of(batch) { Some(holder) } else { None };
-    let first_report = reported_at();
-    let first_holder = holder();
+/// Returns `true` if a process of Titan 0.2.0 runs the batch.
+///
+/// A missing mailbox is not sufficient evidence, because a current process also has none just after taking the lock and
+/// just before releasing it. Only a legacy process updates the progress file without having a mailbox, so this function
+/// waits for the next update.
+async fn is_run_by_legacy_process(batch_dir: &Path) -> bool {
+    let progress_mtime = || fs::metadata(batch_dir.join(PROGRESS_FILE)).and_then(|metadata| metadata.modified()).ok();
+    let holder = || if let BatchOwner::Process(holder) = BatchOwner::detect(batch_dir) { Some(holder) } else { None };
+    let initial_mtime = progress_mtime();
+    let initial_holder = holder();
     loop {
-        let report = reported_at();
-        if mailbox::exists(batch) || first_holder.is_none() || holder() != first_holder {
+        let mtime = progress_mtime();
+        if mailbox::exists(batch_dir) || initial_holder.is_none() || holder() != initial_holder {
             return false;
         }
-        if report.is_some() && report != first_report {
+        if mtime.is_some() && mtime != initial_mtime {
             return true;
         }
         sleep(LOCAL_POLL_INTERVAL).await;

@@ -1,7 +1,9 @@
-//! Talks to a batch that Titan 0.2.0 started, and that still runs on that release's processes.
+//! The client for batches that Titan 0.2.0 started and that still run on processes of that release.
 //!
-//! - This file: its manager replicas. They acknowledge a request before they commit it, and only their leader reports progress.
-//! - [`protocol`]: their messages. [`local`]: requests to a local process.
+//! - This module: the manager replicas of 0.2.0. Unlike current replicas, they acknowledge a request before committing
+//!   it, and only their leader reports progress.
+//! - [`protocol`]: the messages of those replicas.
+//! - [`local`]: requests to a local 0.2.0 process.
 
 mod local;
 mod protocol;
@@ -17,225 +19,240 @@ use titan_engine::driver::handshake::rendezvous_name;
 use titan_launch::{LaunchError, Transport};
 use titan_manager::journal;
 use titan_proto::codec;
-use titan_store::detached::Detached;
-use titan_store::live::{Live, LiveGroup};
-use titan_store::request::{Refusal, Request, Response};
+use titan_store::detached::DetachRecord;
+use titan_store::progress::{BatchProgress, RaftGroupProgress};
+use titan_store::request::{BatchRequest, BatchResponse, RequestRejection};
 use titan_store::system::BoxFuture;
-use titan_store::view::History;
+use titan_store::view::JournalSummary;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::replicas::{Item, ManagerLog, Origin, Replicas, Unavailable};
-use super::wait::Wait;
-use crate::connection::{CallError, Connection, Connector};
+use super::replicas::{FollowEvent, InitialBatchState, ReplicaDiagnostics, ReplicaGroup, ReplicaGroupError};
+use super::wait::ResponseWaiter;
+use crate::connection::{CallError, DaemonConnection, DaemonConnector};
 use crate::legacy_names::{BY_BATCH_PREFIX, NAME_PREFIX, REMOVAL_PREFIX};
-use crate::protocol::{NO_BATCH, Reply};
-use crate::record::Record;
-use crate::transfer::{self, Source};
+use crate::protocol::{DaemonReply, NO_BATCH_MESSAGE};
+use crate::record::RecordHeader;
+use crate::transfer::{self, UploadEntry};
 use crate::wire::{self, STALL_TIMEOUT};
-pub(super) use local::request_locally;
-use protocol::{Call, Followed, ReplicaStatus, decode_record};
+pub(super) use local::try_send_request;
+use protocol::{LegacyCall, LegacyFollowMessage, LegacyReplicaStatus, decode_record};
 
 /// Number of hexadecimal digits in a daemon's name.
 const NAME_DIGITS: usize = 24;
-/// Time for which a missing leader may be explained by an election, or by daemons that have only just restarted.
-const ELECTION_PATIENCE: Duration = Duration::from_secs(8);
-/// Time that the leader gets to answer after another replica has.
-const GRACE_AFTER_FOLLOWER: Duration = Duration::from_secs(2);
+/// How long to tolerate a missing leader, since an election may be in progress or the daemons may have just restarted.
+const ELECTION_GRACE_PERIOD: Duration = Duration::from_secs(8);
+/// How long to wait for the leader once a follower has responded.
+const GRACE_PERIOD_AFTER_FOLLOWER: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
-/// Silence after which a download chooses another replica.
+/// Idle time after which a download switches to another replica.
 const FOLLOW_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) struct LegacyGroup {
-    detached: Detached,
-    connector: Connector,
+    detach_record: DetachRecord,
+    connector: DaemonConnector,
 }
 
-/// The leader or, if this machine cannot reach it, a replica that can.
-struct Contact {
+/// A connection to the leader or, if this machine cannot reach the leader, to a follower that can.
+struct LegacyReplica {
     host: Host,
-    connection: Connection,
-    /// The progress report, if this is the leader.
-    live: Option<Live>,
+    connection: DaemonConnection,
+    /// The progress report, if this replica is the leader.
+    progress: Option<BatchProgress>,
 }
 
 impl LegacyGroup {
-    pub(super) fn new(transport: &Arc<dyn Transport>, detached: &Detached) -> Result<Self, Error> {
-        let connector = Connector::new(transport, detached.hosts().cloned().collect(), &detached.ssh)?;
-        Ok(Self { detached: detached.clone(), connector })
+    pub(super) fn new(transport: &Arc<dyn Transport>, detach_record: &DetachRecord) -> Result<Self, Error> {
+        let connector = DaemonConnector::new(transport, detach_record.hosts().cloned().collect(), &detach_record.ssh)?;
+        Ok(Self { detach_record: detach_record.clone(), connector })
     }
 
-    fn name(&self, host: &Host) -> String {
-        match &self.detached.adopted {
+    fn daemon_name_for(&self, host: &Host) -> String {
+        match &self.detach_record.adopted_id {
             Some(id) => format!("{BY_BATCH_PREFIX}{id}"),
-            None => format!("{NAME_PREFIX}{}", &rendezvous_name(self.detached.secret, &host.name)[..NAME_DIGITS]),
+            None => format!("{NAME_PREFIX}{}", &rendezvous_name(self.detach_record.secret, &host.name)[..NAME_DIGITS]),
         }
     }
 
-    async fn connect(&self, host: &Host) -> Result<Connection, LaunchError> {
-        self.connector.connect(host, &self.name(host)).await
+    async fn connect(&self, host: &Host) -> Result<DaemonConnection, LaunchError> {
+        self.connector.connect(host, &self.daemon_name_for(host)).await
     }
 
-    /// Makes a call on all hosts at once, and returns those on which it failed although they may have the batch.
-    async fn call_all(&self, name_prefix: &str, call: fn() -> Call) -> Vec<String> {
+    /// Calls all hosts concurrently. Returns the hosts on which the call failed, except those known not to have the
+    /// batch.
+    async fn call_all(&self, name_prefix: &str, make_call: fn() -> LegacyCall) -> Vec<String> {
         let mut calls = JoinSet::new();
-        for host in self.detached.hosts().cloned() {
+        for host in self.detach_record.hosts().cloned() {
             let connector = self.connector.clone();
-            let name = format!("{name_prefix}{}", self.name(&host));
+            let name = format!("{name_prefix}{}", self.daemon_name_for(&host));
             calls.spawn(async move {
                 let Ok(mut connection) = connector.connect(&host, &name).await else { return Some(host.name) };
-                let reply = connection.call::<()>(&call()).await;
-                reply.is_err_and(|problem| !problem.to_string().contains(NO_BATCH)).then_some(host.name)
+                let reply = connection.call::<()>(&make_call()).await;
+                reply.is_err_and(|error| !error.to_string().contains(NO_BATCH_MESSAGE)).then_some(host.name)
             });
         }
         calls.join_all().await.into_iter().flatten().collect()
     }
 
-    async fn contact(&self) -> Result<Contact, Unavailable> {
-        // A machine that has adopted the batch knows only one of its replicas.
-        let accepts_follower = self.detached.adopted.is_some();
+    async fn find_replica(&self) -> Result<LegacyReplica, ReplicaGroupError> {
+        // A machine that attached to another machine's batch knows only one replica, which may be a follower.
+        let accepts_follower = self.detach_record.adopted_id.is_some();
         let mut calls = JoinSet::new();
-        for host in self.detached.replicas.iter().cloned() {
+        for host in self.detach_record.replicas.iter().cloned() {
             let connector = self.connector.clone();
-            let name = self.name(&host);
+            let name = self.daemon_name_for(&host);
             calls.spawn(async move {
                 (host.name.clone(), wait_for_leader(&connector, host, &name, accepts_follower).await)
             });
         }
         let mut follower = None;
-        let mut problems = SortedMap::new();
-        let mut deadline = Instant::now() + self.detached.ssh.start_timeout * 2 + ELECTION_PATIENCE;
-        while let Ok(Some(Ok((host, answer)))) = timeout_at(deadline, calls.join_next()).await {
-            match answer {
-                Ok(Some(leader @ Contact { live: Some(_), .. })) => return Ok(leader),
-                Ok(contact) => {
-                    deadline = deadline.min(Instant::now() + GRACE_AFTER_FOLLOWER);
-                    follower = follower.or(contact);
-                    problems.insert(host, "up, but without a leader".to_owned());
+        let mut host_errors = SortedMap::new();
+        let mut deadline = Instant::now() + self.detach_record.ssh.start_timeout * 2 + ELECTION_GRACE_PERIOD;
+        while let Ok(Some(Ok((host, response)))) = timeout_at(deadline, calls.join_next()).await {
+            match response {
+                Ok(Some(leader @ LegacyReplica { progress: Some(_), .. })) => return Ok(leader),
+                Ok(replica) => {
+                    deadline = deadline.min(Instant::now() + GRACE_PERIOD_AFTER_FOLLOWER);
+                    follower = follower.or(replica);
+                    host_errors.insert(host, "up, but without a leader".to_owned());
                 }
-                Err(problem) => drop(problems.insert(host, problem.to_string())),
+                Err(error) => drop(host_errors.insert(host, error.to_string())),
             }
         }
-        if problems.values().filter(|problem| problem.contains(NO_BATCH)).count() == self.detached.replicas.len() {
-            return Err(Unavailable::Gone);
+        if host_errors.values().filter(|error| error.contains(NO_BATCH_MESSAGE)).count()
+            == self.detach_record.replicas.len()
+        {
+            return Err(ReplicaGroupError::BatchRemoved);
         }
         follower.ok_or_else(|| {
-            let problem = |host: &Host| problems.get(&host.name).map_or("not responding", String::as_str);
-            Unavailable::NoLeader(
-                self.detached.replicas.iter().map(|host| (host.name.clone(), problem(host).to_owned())).collect(),
+            let host_error = |host: &Host| host_errors.get(&host.name).map_or("not responding", String::as_str);
+            ReplicaGroupError::NoLeader(
+                self.detach_record
+                    .replicas
+                    .iter()
+                    .map(|host| (host.name.clone(), host_error(host).to_owned()))
+                    .collect(),
             )
         })
     }
 
-    async fn stream(&self, from: u64, items: &mpsc::Sender<Item>) -> Result<(), Unavailable> {
-        let contact = self.contact().await?;
+    async fn stream_log(&self, from: u64, events: &mpsc::Sender<FollowEvent>) -> Result<(), ReplicaGroupError> {
+        let replica = self.find_replica().await?;
         // A connection that streams the log accepts no further calls.
-        let mut log = self.connect(&contact.host).await?;
-        wire::send(&mut *log.link.writer, &Call::Follow { from }).await?;
+        let mut log_connection = self.connect(&replica.host).await?;
+        wire::send(&mut *log_connection.link.writer, &LegacyCall::Follow { from }).await?;
         let forward_log = async {
-            while items.send(next_item(&mut log).await?).await.is_ok() {}
+            while events.send(receive_event(&mut log_connection).await?).await.is_ok() {}
             Ok(())
         };
         tokio::select! {
-            ended = forward_log => ended,
-            ended = forward_status(contact, items) => ended,
+            result = forward_log => result,
+            result = forward_status(replica, events) => result,
         }
     }
 }
 
-impl Replicas for LegacyGroup {
-    /// Fails if there is no leader, since these replicas cannot summarize their log. The client then shows the last known status.
-    fn status(&self) -> BoxFuture<'_, Result<Live, Unavailable>> {
+impl ReplicaGroup for LegacyGroup {
+    /// Fails if there is no leader, because legacy replicas cannot summarize their log. The client then shows the last
+    /// known status.
+    fn status(&self) -> BoxFuture<'_, Result<BatchProgress, ReplicaGroupError>> {
         Box::pin(async {
-            match self.contact().await? {
-                Contact { live: Some(live), .. } => Ok(live),
-                Contact { connection, .. } => Ok(LogSummary::start(connection).await?.catch_up().await?.status()),
+            match self.find_replica().await? {
+                LegacyReplica { progress: Some(progress), .. } => Ok(progress),
+                LegacyReplica { connection, .. } => {
+                    Ok(FollowerLogSummary::start(connection).await?.catch_up().await?.status())
+                }
             }
         })
     }
 
     fn request<'a>(
         &'a self,
-        request: &'a Request,
-        files: &'a [Source],
-        wait: &'a Wait<'_>,
-    ) -> BoxFuture<'a, Result<Response, Unavailable>> {
+        request: &'a BatchRequest,
+        files: &'a [UploadEntry],
+        waiter: &'a ResponseWaiter<'_>,
+    ) -> BoxFuture<'a, Result<BatchResponse, ReplicaGroupError>> {
         Box::pin(async move {
-            let mut connection = self.contact().await?.connection;
+            let mut connection = self.find_replica().await?.connection;
             let reply = match request {
-                Request::Cancel => {
-                    wait.record_send();
-                    connection.call(&Call::Cancel).await
+                BatchRequest::Cancel => {
+                    waiter.record_send();
+                    connection.call(&LegacyCall::Cancel).await
                 }
-                Request::UpdateServices(changes) => {
+                BatchRequest::UpdateServices(updates) => {
                     let link = &mut connection.link;
-                    let json = serde_json::to_vec(changes).map_err(io::Error::other)?;
-                    wait.record_send();
-                    wire::send(&mut *link.writer, &Call::UpdateServices(json)).await?;
-                    transfer::send(&mut wait.monitor(&mut *link.writer), files).await?;
-                    wire::receive::<Reply<()>>(&mut *link.reader, STALL_TIMEOUT).await?.map_err(CallError::Remote)
+                    let json = serde_json::to_vec(updates).map_err(io::Error::other)?;
+                    waiter.record_send();
+                    wire::send(&mut *link.writer, &LegacyCall::UpdateServices(json)).await?;
+                    transfer::send(&mut waiter.monitor(&mut *link.writer), files).await?;
+                    wire::receive::<DaemonReply<()>>(&mut *link.reader, STALL_TIMEOUT).await?.map_err(CallError::Remote)
                 }
-                Request::Control { .. } => {
-                    let refusal = Refusal::new("it was detached by Titan 0.2.0, which cannot change a running batch");
-                    return Ok(Err(refusal.with_hint("wait until the batch has finished, or cancel all of it")));
+                BatchRequest::Control { .. } => {
+                    let rejection =
+                        RequestRejection::new("it was detached by Titan 0.2.0, which cannot change a running batch");
+                    return Ok(Err(rejection.with_hint("wait until the batch has finished, or cancel all of it")));
                 }
-                Request::Ping => Ok(()),
-                Request::ReadAllValues | Request::Pause { .. } => {
-                    return Ok(Err(Refusal::new("the batch is already detached")));
+                BatchRequest::Ping => Ok(()),
+                BatchRequest::ReadAllValues | BatchRequest::Pause { .. } => {
+                    return Ok(Err(RequestRejection::new("the batch is already detached")));
                 }
             };
             Ok(Ok(reply?))
         })
     }
 
-    fn follow(&self, from: u64, items: mpsc::Sender<Item>) -> BoxFuture<'_, Result<(), Unavailable>> {
+    fn follow(&self, from: u64, events: mpsc::Sender<FollowEvent>) -> BoxFuture<'_, Result<(), ReplicaGroupError>> {
         let restart_daemons = async {
-            self.call_all("", || Call::Ping).await;
+            self.call_all("", || LegacyCall::Ping).await;
             std::future::pending().await
         };
         Box::pin(async move {
             tokio::select! {
-                ended = self.stream(from, &items) => ended,
+                result = self.stream_log(from, &events) => result,
                 never = restart_daemons => never,
             }
         })
     }
 
-    fn origin(&self) -> BoxFuture<'_, Result<Origin, Unavailable>> {
+    fn initial_state(&self) -> BoxFuture<'_, Result<InitialBatchState, ReplicaGroupError>> {
         Box::pin(async {
-            let origin: protocol::Origin = self.connect(&self.detached.replicas[0]).await?.call(&Call::Origin).await?;
-            Origin::parse(&origin.batch, &origin.specification, origin.journal)
+            let state: protocol::LegacyInitialState =
+                self.connect(&self.detach_record.replicas[0]).await?.call(&LegacyCall::InitialState).await?;
+            InitialBatchState::parse(&state.batch_id, &state.specification, state.journal)
         })
     }
 
-    fn diagnostics(&self) -> BoxFuture<'_, Vec<ManagerLog>> {
-        let hosts = self.detached.replica_names().into_iter();
-        Box::pin(std::future::ready(hosts.map(|host| (host, Err(Unavailable::NoDiagnostics))).collect()))
+    fn diagnostics(&self) -> BoxFuture<'_, Vec<ReplicaDiagnostics>> {
+        let hosts = self.detach_record.replica_names().into_iter();
+        Box::pin(std::future::ready(hosts.map(|host| (host, Err(ReplicaGroupError::NoDiagnostics))).collect()))
     }
 
     fn remove(&self) -> BoxFuture<'_, Vec<String>> {
-        Box::pin(self.call_all(REMOVAL_PREFIX, || Call::Remove))
+        Box::pin(self.call_all(REMOVAL_PREFIX, || LegacyCall::Remove))
     }
 }
 
-/// Asks one replica until it leads, or an election should be over. Returns `None` if it knows of no leader by then.
+/// Polls one replica until it becomes the leader or the election grace period expires. If `accepts_follower` is set,
+/// any replica that knows of a leader is returned immediately.
+///
+/// Returns `None` if the replica still knows of no leader at the deadline.
 async fn wait_for_leader(
-    connector: &Connector,
+    connector: &DaemonConnector,
     host: Host,
     name: &str,
     accepts_follower: bool,
-) -> Result<Option<Contact>, CallError> {
+) -> Result<Option<LegacyReplica>, CallError> {
     let mut connection = connector.connect(&host, name).await?;
-    let deadline = Instant::now() + ELECTION_PATIENCE;
+    let deadline = Instant::now() + ELECTION_GRACE_PERIOD;
     loop {
-        let (live, has_leader) = describe(&mut connection, &host).await?;
-        let is_late = Instant::now() >= deadline;
-        if live.is_some() || (has_leader && (accepts_follower || is_late)) {
-            return Ok(Some(Contact { host, connection, live }));
+        let (progress, has_leader) = query_replica(&mut connection, &host).await?;
+        let is_past_deadline = Instant::now() >= deadline;
+        if progress.is_some() || (has_leader && (accepts_follower || is_past_deadline)) {
+            return Ok(Some(LegacyReplica { host, connection, progress }));
         }
-        if is_late {
+        if is_past_deadline {
             return Ok(None);
         }
         sleep(RETRY_DELAY).await;
@@ -243,84 +260,89 @@ async fn wait_for_leader(
 }
 
 /// Returns a replica's progress report, and whether it knows of a leader.
-async fn describe(connection: &mut Connection, host: &Host) -> Result<(Option<Live>, bool), CallError> {
-    let ReplicaStatus { live, has_batch, has_leader } = connection.call(&Call::Describe).await?;
+async fn query_replica(
+    connection: &mut DaemonConnection,
+    host: &Host,
+) -> Result<(Option<BatchProgress>, bool), CallError> {
+    let LegacyReplicaStatus { progress_json, has_batch, has_leader } = connection.call(&LegacyCall::Describe).await?;
     if !has_batch {
-        return Err(CallError::Remote(NO_BATCH.to_owned()));
+        return Err(CallError::Remote(NO_BATCH_MESSAGE.to_owned()));
     }
-    let live = live.map(|json| serde_json::from_slice(&json)).transpose().map_err(io::Error::other)?;
-    let group = Some(LiveGroup { leader: Some(host.name.clone()), has_quorum: true, missing: Vec::new() });
-    Ok((live.map(|live| Live { group, ..live }), has_leader))
+    let progress = progress_json.map(|json| serde_json::from_slice(&json)).transpose().map_err(io::Error::other)?;
+    let group = Some(RaftGroupProgress { leader: Some(host.name.clone()), has_quorum: true, unavailable: Vec::new() });
+    Ok((progress.map(|progress| BatchProgress { group, ..progress }), has_leader))
 }
 
-/// Sends the status at intervals, until the contact stops leading or nobody receives it.
-async fn forward_status(contact: Contact, items: &mpsc::Sender<Item>) -> Result<(), Unavailable> {
-    let Contact { host, mut connection, mut live } = contact;
-    if live.is_none() {
-        let mut summary = LogSummary::start(connection).await?;
-        let mut due = Instant::now();
-        while !items.is_closed() {
+/// Sends the status to `events` periodically, until the replica loses its leadership or the channel is closed.
+async fn forward_status(replica: LegacyReplica, events: &mpsc::Sender<FollowEvent>) -> Result<(), ReplicaGroupError> {
+    let LegacyReplica { host, mut connection, mut progress } = replica;
+    if progress.is_none() {
+        let mut summary = FollowerLogSummary::start(connection).await?;
+        let mut next_report_at = Instant::now();
+        while !events.is_closed() {
             summary.catch_up().await?;
-            if Instant::now() >= due {
-                let _ = items.send(Item::Status(Box::new(summary.status()))).await;
-                due = Instant::now() + STATUS_INTERVAL;
+            if Instant::now() >= next_report_at {
+                let _ = events.send(FollowEvent::Status(Box::new(summary.status()))).await;
+                next_report_at = Instant::now() + STATUS_INTERVAL;
             }
         }
         return Ok(());
     }
-    while let Some(status) = live
-        && items.send(Item::Status(Box::new(status))).await.is_ok()
+    while let Some(status) = progress
+        && events.send(FollowEvent::Status(Box::new(status))).await.is_ok()
     {
         sleep(STATUS_INTERVAL).await;
-        (live, _) = describe(&mut connection, &host).await?;
+        (progress, _) = query_replica(&mut connection, &host).await?;
     }
     Ok(())
 }
 
-async fn next_item(connection: &mut Connection) -> Result<Item, Unavailable> {
+async fn receive_event(connection: &mut DaemonConnection) -> Result<FollowEvent, ReplicaGroupError> {
     loop {
         match wire::receive(&mut *connection.link.reader, FOLLOW_TIMEOUT).await? {
-            Followed::Record(bytes) => {
-                let (record, body) = decode_record(&bytes.into()).map_err(io::Error::other)?;
-                return Ok(Item::Record(record, body));
+            LegacyFollowMessage::Record(bytes) => {
+                let (header, body) = decode_record(&bytes.into()).map_err(io::Error::other)?;
+                return Ok(FollowEvent::Record(header, body));
             }
-            Followed::UpToDate => return Ok(Item::UpToDate),
-            Followed::Notification(bytes) => {
-                if let Ok(notification) = codec::decode_long(&bytes) {
-                    return Ok(Item::Notification(notification));
+            LegacyFollowMessage::UpToDate => return Ok(FollowEvent::UpToDate),
+            LegacyFollowMessage::Notification(bytes) => {
+                if let Ok(notification) = codec::decode_large(&bytes) {
+                    return Ok(FollowEvent::Notification(notification));
                 }
             }
         }
     }
 }
 
-/// Derives the progress from a follower's log. This transfers all results, so it is the last resort.
-struct LogSummary {
-    connection: Connection,
-    history: History,
+/// Computes the progress from a follower's log. This downloads all results, so it is only a last resort.
+struct FollowerLogSummary {
+    connection: DaemonConnection,
+    summary: JournalSummary,
 }
 
-impl LogSummary {
-    async fn start(mut connection: Connection) -> Result<Self, Unavailable> {
-        let origin: protocol::Origin = connection.call(&Call::Origin).await?;
-        let mut history = History::default();
-        journal::read(&origin.journal, |entry, _| history.add(entry)).map_err(io::Error::other)?;
-        wire::send(&mut *connection.link.writer, &Call::Follow { from: 0 }).await?;
-        Ok(Self { connection, history })
+impl FollowerLogSummary {
+    async fn start(mut connection: DaemonConnection) -> Result<Self, ReplicaGroupError> {
+        let state: protocol::LegacyInitialState = connection.call(&LegacyCall::InitialState).await?;
+        let mut summary = JournalSummary::default();
+        journal::read(&state.journal, |entry, _| summary.add(entry)).map_err(io::Error::other)?;
+        wire::send(&mut *connection.link.writer, &LegacyCall::Follow { from: 0 }).await?;
+        Ok(Self { connection, summary })
     }
 
-    async fn catch_up(&mut self) -> Result<&Self, Unavailable> {
+    async fn catch_up(&mut self) -> Result<&Self, ReplicaGroupError> {
         loop {
-            match next_item(&mut self.connection).await? {
-                Item::Record(Record::Entries(entries), _) => entries.into_iter().for_each(|it| self.history.add(it)),
-                Item::UpToDate => return Ok(self),
+            match receive_event(&mut self.connection).await? {
+                FollowEvent::Record(RecordHeader::Entries(entries), _) => {
+                    entries.into_iter().for_each(|entry| self.summary.add(entry));
+                }
+                FollowEvent::UpToDate => return Ok(self),
                 _ => {}
             }
         }
     }
 
-    fn status(&self) -> Live {
-        let group = Some(LiveGroup { has_quorum: true, ..LiveGroup::default() });
-        Live { workers: Vec::new(), group, ..self.history.status() }
+    fn status(&self) -> BatchProgress {
+        let group = Some(RaftGroupProgress { has_quorum: true, ..RaftGroupProgress::default() });
+        BatchProgress { workers: Vec::new(), group, ..self.summary.status() }
     }
 }

@@ -1,28 +1,28 @@
-//! Tests which caller may make which call, against a daemon whose connections are in memory.
+//! Tests the authorization of calls, using a daemon with in-memory connections.
 
 use std::collections::BTreeMap;
 
 use titan_config::cluster::Ports;
-use titan_launch::Direct;
-use titan_store::system::{BoxFuture, Os};
+use titan_launch::DirectTransport;
+use titan_store::system::{BoxFuture, RealSystem};
 use tokio::io::{AsyncReadExt, DuplexStream, duplex};
 use tokio::sync::{Mutex, mpsc};
 
 use super::*;
-use crate::daemon::tls::tests::memberships;
-use crate::daemon::{Listening, Platform};
+use crate::daemon::tls::tests::create_memberships;
+use crate::daemon::{DaemonNetwork, ListenerInfo};
 use crate::membership::Membership;
-use crate::protocol::NO_BATCH;
+use crate::protocol::NO_BATCH_MESSAGE;
 
-const UNAUTHORIZED: &str = "the caller is not authorized to make this request";
+const UNAUTHORIZED_MESSAGE: &str = "the caller is not authorized to make this request";
 const REPLICA: Caller = Caller::Peer(1);
 const WORKER: Caller = Caller::Peer(3);
 
-/// Accepts the peers that it is given, and reaches nothing.
-struct Isolated(Mutex<mpsc::Receiver<(NodeId, Stream)>>);
+/// A network that accepts peer connections from a channel, and cannot connect to any peer.
+struct IsolatedNetwork(Mutex<mpsc::Receiver<(NodeId, BoxedStream)>>);
 
-impl Platform for Isolated {
-    fn listen(&self, _: Option<Ports>) -> BoxFuture<'_, io::Result<Listening>> {
+impl DaemonNetwork for IsolatedNetwork {
+    fn listen(&self, _: Option<Ports>) -> BoxFuture<'_, io::Result<ListenerInfo>> {
         Box::pin(async { Err(io::ErrorKind::Unsupported.into()) })
     }
 
@@ -30,130 +30,137 @@ impl Platform for Isolated {
         Ok(())
     }
 
-    fn accept(&self) -> BoxFuture<'_, (NodeId, Stream)> {
+    fn accept(&self) -> BoxFuture<'_, (NodeId, BoxedStream)> {
         Box::pin(async { self.0.lock().await.recv().await.unwrap() })
     }
 
-    fn connect(&self, _: NodeId) -> BoxFuture<'_, io::Result<Stream>> {
+    fn connect(&self, _: NodeId) -> BoxFuture<'_, io::Result<BoxedStream>> {
         Box::pin(async { Err(io::ErrorKind::Unsupported.into()) })
     }
 
-    fn open_agent(&self, _: AgentStart) -> BoxFuture<'_, io::Result<Stream>> {
-        Box::pin(async { Ok(Box::new(tokio::io::join(&b"agent"[..], tokio::io::sink())) as Stream) })
+    fn open_agent(&self, _: AgentLaunchSpec) -> BoxFuture<'_, io::Result<BoxedStream>> {
+        Box::pin(async { Ok(Box::new(tokio::io::join(&b"agent"[..], tokio::io::sink())) as BoxedStream) })
     }
 }
 
-struct Callers {
-    clients: mpsc::Sender<Stream>,
-    peers: mpsc::Sender<(NodeId, Stream)>,
+struct TestCallers {
+    clients: mpsc::Sender<BoxedStream>,
+    peers: mpsc::Sender<(NodeId, BoxedStream)>,
 }
 
-impl Callers {
-    async fn send(&self, caller: Caller, call: &Call) -> DuplexStream {
-        let (mut near, far) = duplex(64 << 10);
+impl TestCallers {
+    async fn send(&self, caller: Caller, call: &DaemonCall) -> DuplexStream {
+        let (mut caller_end, daemon_end) = duplex(64 << 10);
         match caller {
-            Caller::Client => assert!(self.clients.send(Box::new(far)).await.is_ok()),
-            Caller::Peer(id) => assert!(self.peers.send((id, Box::new(far))).await.is_ok()),
+            Caller::Client => assert!(self.clients.send(Box::new(daemon_end)).await.is_ok()),
+            Caller::Peer(id) => assert!(self.peers.send((id, Box::new(daemon_end))).await.is_ok()),
         }
-        wire::send(&mut near, call).await.unwrap();
-        near
+        wire::send(&mut caller_end, call).await.unwrap();
+        caller_end
     }
 
-    async fn call(&self, caller: Caller, call: &Call) -> Reply<()> {
+    async fn call(&self, caller: Caller, call: &DaemonCall) -> DaemonReply<()> {
         wire::receive(&mut self.send(caller, call).await, REPLY_TIMEOUT).await.unwrap()
     }
 
-    async fn assert_refused(&self, caller: Caller, calls: impl IntoIterator<Item = Call>) {
+    async fn assert_refused(&self, caller: Caller, calls: impl IntoIterator<Item = DaemonCall>) {
         for call in calls {
-            assert_eq!(self.call(caller, &call).await, Err(UNAUTHORIZED.to_owned()), "{call:?}");
+            assert_eq!(self.call(caller, &call).await, Err(UNAUTHORIZED_MESSAGE.to_owned()), "{call:?}");
         }
     }
 }
 
-async fn with_daemon(test: impl AsyncFnOnce(&Callers)) {
+async fn with_daemon(test: impl AsyncFnOnce(&TestCallers)) {
     let root = tempfile::tempdir().unwrap();
-    let (clients, from_clients) = mpsc::channel(1);
-    let (peers, from_peers) = mpsc::channel(1);
+    let (clients, client_receiver) = mpsc::channel(1);
+    let (peers, peer_receiver) = mpsc::channel(1);
     let directory = root.path().join("daemon");
-    let platform = Arc::new(Isolated(from_peers.into()));
-    let callers = Callers { clients, peers };
+    let network = Arc::new(IsolatedNetwork(peer_receiver.into()));
+    let callers = TestCallers { clients, peers };
     // An open connection keeps the daemon from exiting.
-    let _client = callers.send(Caller::Client, &Call::Ping).await;
+    let _client = callers.send(Caller::Client, &DaemonCall::Ping).await;
     tokio::select! {
-        exited = Daemon::run(&directory, Arc::new(Os), platform, Arc::new(Direct), from_clients) => panic!("{exited:?}"),
+        result = Daemon::run(&directory, Arc::new(RealSystem), network, Arc::new(DirectTransport), client_receiver) => panic!("{result:?}"),
         () = test(&callers) => {}
     }
 }
 
-/// Makes a daemon the second of three, which only runs tasks.
-fn configure() -> Call {
-    let [_, second, _] = memberships("k3f9");
-    Call::Configure(Box::new(second))
+/// Returns a call that configures the daemon as the second of three nodes, which is not a replica.
+fn configure_call() -> DaemonCall {
+    let [_, second, _] = create_memberships("k3f9");
+    DaemonCall::Configure(Box::new(second))
 }
 
-fn agent() -> Call {
-    Call::Agent(AgentStart { meeting: "agent".to_owned(), env: BTreeMap::new(), workdir: None })
+fn agent_call() -> DaemonCall {
+    DaemonCall::Agent(AgentLaunchSpec { socket_name: "agent".to_owned(), env: BTreeMap::new(), workdir: None })
 }
 
-fn calls_of_replicas() -> [Call; 6] {
-    [agent(), Call::Upload, Call::Describe, Call::Request(Vec::new()), Call::Remove, Call::Raft]
+fn replica_calls() -> [DaemonCall; 6] {
+    [
+        agent_call(),
+        DaemonCall::Upload,
+        DaemonCall::Describe,
+        DaemonCall::Request(Vec::new()),
+        DaemonCall::Remove,
+        DaemonCall::Raft,
+    ]
 }
 
-fn calls_of_clients() -> [Call; 10] {
-    use Call::{Diagnostics, Follow, Listen, Origin, Probe, RemoveAll, Stage, Start, Summarize};
+fn client_calls() -> [DaemonCall; 10] {
+    use DaemonCall::{Diagnostics, Follow, InitialState, Listen, Probe, RemoveAll, Stage, Start, Summarize};
     let listen = Listen { ports: None };
     let follow = Follow { from: 0 };
-    [listen, configure(), Probe, Stage, Start, Summarize, follow, Origin, Diagnostics, RemoveAll]
+    [listen, configure_call(), Probe, Stage, Start, Summarize, follow, InitialState, Diagnostics, RemoveAll]
 }
 
 #[tokio::test]
-async fn a_peer_that_is_not_a_replica_can_only_ping() {
+async fn non_replica_peer_can_only_ping() {
     with_daemon(async |callers| {
-        callers.call(Caller::Client, &configure()).await.unwrap();
-        callers.assert_refused(WORKER, calls_of_replicas().into_iter().chain(calls_of_clients())).await;
-        assert_eq!(callers.call(WORKER, &Call::Ping).await, Ok(()));
+        callers.call(Caller::Client, &configure_call()).await.unwrap();
+        callers.assert_refused(WORKER, replica_calls().into_iter().chain(client_calls())).await;
+        assert_eq!(callers.call(WORKER, &DaemonCall::Ping).await, Ok(()));
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_replica_cannot_make_the_calls_of_a_client() {
+async fn replica_cannot_make_client_calls() {
     with_daemon(async |callers| {
-        callers.call(Caller::Client, &configure()).await.unwrap();
-        callers.assert_refused(REPLICA, calls_of_clients()).await;
+        callers.call(Caller::Client, &configure_call()).await.unwrap();
+        callers.assert_refused(REPLICA, client_calls()).await;
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_daemon_without_a_batch_obeys_no_peer() {
-    with_daemon(async |callers| callers.assert_refused(REPLICA, calls_of_replicas()).await).await;
+async fn unconfigured_daemon_refuses_peer_calls() {
+    with_daemon(async |callers| callers.assert_refused(REPLICA, replica_calls()).await).await;
 }
 
 #[tokio::test]
-async fn only_a_replica_reaches_the_agent_and_only_once_the_daemon_is_staged() {
+async fn agent_access_requires_replica_caller_and_staged_daemon() {
     with_daemon(async |callers| {
-        let greeting = async || {
+        let read_greeting = async || {
             let mut greeting = String::new();
-            callers.send(REPLICA, &agent()).await.read_to_string(&mut greeting).await.unwrap();
+            callers.send(REPLICA, &agent_call()).await.read_to_string(&mut greeting).await.unwrap();
             greeting
         };
-        callers.call(Caller::Client, &configure()).await.unwrap();
-        assert_eq!(greeting().await, "");
-        assert_eq!(callers.call(Caller::Client, &Call::Start).await, Err(NO_BATCH.to_owned()));
-        callers.call(Caller::Client, &Call::Stage).await.unwrap();
-        callers.assert_refused(Caller::Client, [agent(), Call::Raft]).await;
-        callers.assert_refused(WORKER, [agent()]).await;
-        assert_eq!(greeting().await, "agent");
+        callers.call(Caller::Client, &configure_call()).await.unwrap();
+        assert_eq!(read_greeting().await, "");
+        assert_eq!(callers.call(Caller::Client, &DaemonCall::Start).await, Err(NO_BATCH_MESSAGE.to_owned()));
+        callers.call(Caller::Client, &DaemonCall::Stage).await.unwrap();
+        callers.assert_refused(Caller::Client, [agent_call(), DaemonCall::Raft]).await;
+        callers.assert_refused(WORKER, [agent_call()]).await;
+        assert_eq!(read_greeting().await, "agent");
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_request_whose_caller_has_left_is_not_handled() {
-    let (near, far) = duplex(1);
-    let mut caller: Stream = Box::new(far);
+async fn request_from_disconnected_caller_is_not_handled() {
+    let (caller_end, daemon_end) = duplex(1);
+    let mut caller: BoxedStream = Box::new(daemon_end);
     assert!(super::unless_withdrawn(&mut caller, async {}).await.is_ok());
-    drop(near);
+    drop(caller_end);
     assert!(super::unless_withdrawn(&mut caller, async {}).await.is_err());
 }

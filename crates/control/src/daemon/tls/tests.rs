@@ -1,4 +1,4 @@
-//! Tests who can complete a handshake, and makes memberships for the tests of other modules.
+//! Tests which peers can complete a TLS handshake. Also provides memberships for the tests of other modules.
 
 use std::time::Duration;
 
@@ -9,164 +9,166 @@ use rustls::pki_types::UnixTime;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, duplex, join, sink, split};
 
 use super::*;
-use crate::certificates::{Authority, Identity};
-use crate::membership::Node;
+use crate::certificates::{CertificateAuthority, DaemonIdentity};
+use crate::membership::DaemonNode;
 
 const MESSAGE: [u8; 5] = *b"hello";
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// Returns the membership of each daemon of a new batch. The first is the only replica.
-pub(crate) fn memberships<const N: usize>(batch: &str) -> [Membership; N] {
-    issued_by(&Authority::new().unwrap(), batch)
+/// Creates the membership of each of the `N` daemons of a new batch. The first daemon is the only replica.
+pub(crate) fn create_memberships<const N: usize>(batch_id: &str) -> [Membership; N] {
+    memberships_issued_by(&CertificateAuthority::new().unwrap(), batch_id)
 }
 
-fn issued_by<const N: usize>(authority: &Authority, batch: &str) -> [Membership; N] {
-    let identities: [Identity; N] = std::array::from_fn(|index| authority.issue(index as NodeId + 1).unwrap());
-    let nodes = (1..).zip(&identities).map(|(id, identity)| Node {
-        own_authority: None,
+fn memberships_issued_by<const N: usize>(authority: &CertificateAuthority, batch_id: &str) -> [Membership; N] {
+    let identities: [DaemonIdentity; N] = std::array::from_fn(|index| authority.issue(index as NodeId + 1).unwrap());
+    let nodes = (1..).zip(&identities).map(|(id, identity)| DaemonNode {
+        own_ca_certificate: None,
         host: format!("host{id}"),
-        daemon: format!("daemon{id}"),
+        daemon_name: format!("daemon{id}"),
         addresses: Vec::new(),
         port: 0,
         certificate: identity.certificate.clone(),
     });
     std::array::from_fn(|index| Membership {
-        batch: batch.to_owned(),
+        batch_id: batch_id.to_owned(),
         id: index as NodeId + 1,
         nodes: nodes.clone().collect(),
         replicas: vec![1],
-        authority: authority.certificate.clone(),
-        key: identities[index].key.clone(),
+        ca_certificate: authority.certificate.clone(),
+        private_key: identities[index].key.clone(),
     })
 }
 
-fn tls(membership: Membership) -> Tls {
-    Tls::new(membership).unwrap()
+fn endpoint(membership: Membership) -> TlsEndpoint {
+    TlsEndpoint::new(membership).unwrap()
 }
 
-/// Connects to `server` as if it were daemon 1. Returns the echo that the client got, and whom the server accepted.
-async fn exchange(client: &Tls, server: &Tls) -> (Option<[u8; 5]>, Option<NodeId>) {
-    let (near, far) = duplex(BUFFER_BYTES);
-    let call = async {
-        let mut stream = client.connect(near, 1).await.ok()?;
+/// Connects `client` to `server`, which the client expects to be daemon 1, and echoes a message. Returns the echo that
+/// the client received and the peer ID that the server authenticated.
+async fn exchange(client: &TlsEndpoint, server: &TlsEndpoint) -> (Option<[u8; 5]>, Option<NodeId>) {
+    let (client_end, server_end) = duplex(BUFFER_BYTES);
+    let client_task = async {
+        let mut stream = client.connect(client_end, 1).await.ok()?;
         let mut echo = [0; 5];
         stream.write_all(&MESSAGE).await.ok()?;
         stream.read_exact(&mut echo).await.ok().map(|_| echo)
     };
-    let answer = async {
-        let (id, mut stream) = server.accept(far).await.ok()?;
+    let server_task = async {
+        let (id, mut stream) = server.accept(server_end).await.ok()?;
         let mut message = [0; 5];
         if stream.read_exact(&mut message).await.is_ok() {
             stream.write_all(&message).await.unwrap();
         }
         Some(id)
     };
-    tokio::join!(call, answer)
+    tokio::join!(client_task, server_task)
 }
 
-/// Sends bytes to a server that must refuse them, and returns its answer.
-async fn answer_to(server: &Tls, bytes: &[u8]) -> Vec<u8> {
-    let (mut near, far) = duplex(BUFFER_BYTES);
-    let mut answer = Vec::new();
-    near.write_all(bytes).await.unwrap();
-    near.shutdown().await.unwrap();
-    assert!(server.accept(far).await.is_err());
-    near.read_to_end(&mut answer).await.unwrap();
-    answer
+/// Sends raw bytes to `server`, asserts that the handshake fails, and returns the server's response.
+async fn assert_rejected(server: &TlsEndpoint, bytes: &[u8]) -> Vec<u8> {
+    let (mut client_end, server_end) = duplex(BUFFER_BYTES);
+    let mut response = Vec::new();
+    client_end.write_all(bytes).await.unwrap();
+    client_end.shutdown().await.unwrap();
+    assert!(server.accept(server_end).await.is_err());
+    client_end.read_to_end(&mut response).await.unwrap();
+    response
 }
 
 #[tokio::test]
-async fn daemons_of_one_batch_connect_and_know_who_is_calling() {
-    let [first, second, third] = memberships("k3f9").map(tls);
+async fn daemons_of_same_batch_authenticate_each_other() {
+    let [first, second, third] = create_memberships("k3f9").map(endpoint);
     assert_eq!(exchange(&second, &first).await, (Some(MESSAGE), Some(2)));
     assert_eq!(exchange(&third, &first).await, (Some(MESSAGE), Some(3)));
 }
 
 #[tokio::test]
-async fn a_certificate_of_another_authority_is_refused() {
-    let [first, _] = memberships("k3f9");
-    let [other_first, other_second] = memberships("k3f9");
-    // It trusts the server, so that only the server can refuse.
-    let outsider = tls(Membership { authority: first.authority.clone(), ..other_second });
-    assert_eq!(exchange(&outsider, &tls(first)).await, (None, None));
-    assert_eq!(exchange(&outsider, &tls(other_first)).await, (None, None));
+async fn certificate_from_other_authority_is_refused() {
+    let [first, _] = create_memberships("k3f9");
+    let [other_first, other_second] = create_memberships("k3f9");
+    // The outsider trusts the first server's authority, so that only the server side can refuse the connection.
+    let outsider = endpoint(Membership { ca_certificate: first.ca_certificate.clone(), ..other_second });
+    assert_eq!(exchange(&outsider, &endpoint(first)).await, (None, None));
+    assert_eq!(exchange(&outsider, &endpoint(other_first)).await, (None, None));
 }
 
 #[tokio::test]
-async fn an_added_daemon_is_accepted_only_by_those_that_know_its_authority() {
-    let [first] = memberships("k3f9");
-    let [_, other] = memberships("k3f9");
-    let node = Node { own_authority: Some(other.authority.clone()), ..other.nodes[1].clone() };
-    let informed = Membership { nodes: vec![first.nodes[0].clone(), node], ..first.clone() };
-    let added = tls(Membership { id: 2, key: other.key, ..informed.clone() });
-    assert_eq!(exchange(&added, &tls(informed)).await, (Some(MESSAGE), Some(2)));
-    assert_eq!(exchange(&added, &tls(first)).await, (None, None));
+async fn added_daemon_is_accepted_only_if_authority_is_known() {
+    let [first] = create_memberships("k3f9");
+    let [_, other] = create_memberships("k3f9");
+    let node = DaemonNode { own_ca_certificate: Some(other.ca_certificate.clone()), ..other.nodes[1].clone() };
+    let updated_membership = Membership { nodes: vec![first.nodes[0].clone(), node], ..first.clone() };
+    let added_daemon = endpoint(Membership { id: 2, private_key: other.private_key, ..updated_membership.clone() });
+    assert_eq!(exchange(&added_daemon, &endpoint(updated_membership)).await, (Some(MESSAGE), Some(2)));
+    assert_eq!(exchange(&added_daemon, &endpoint(first)).await, (None, None));
 }
 
 #[tokio::test]
-async fn a_caller_without_a_certificate_is_refused() {
-    let [first, second] = memberships("k3f9").map(tls);
+async fn client_without_certificate_is_refused() {
+    let [first, second] = create_memberships("k3f9").map(endpoint);
     let config = ClientConfig::builder_with_provider(Arc::clone(second.connector.config().crypto_provider()));
     let config = config.with_protocol_versions(&[&rustls::version::TLS13]).unwrap();
-    let config = config.with_root_certificates(roots(&second.membership)).with_no_client_auth();
-    let anonymous = Tls { connector: Arc::new(config).into(), ..second };
+    let config = config.with_root_certificates(root_store(&second.membership)).with_no_client_auth();
+    let anonymous = TlsEndpoint { connector: Arc::new(config).into(), ..second };
     assert_eq!(exchange(&anonymous, &first).await, (None, None));
 }
 
 #[tokio::test]
-async fn a_certificate_that_is_not_in_the_membership_is_refused() {
-    let authority = Authority::new().unwrap();
-    let [first, _] = issued_by(&authority, "k3f9");
-    let [_, unlisted] = issued_by(&authority, "k3f9");
-    assert_eq!(exchange(&tls(unlisted), &tls(first)).await, (None, None));
+async fn certificate_outside_membership_is_refused() {
+    let authority = CertificateAuthority::new().unwrap();
+    let [first, _] = memberships_issued_by(&authority, "k3f9");
+    let [_, unlisted] = memberships_issued_by(&authority, "k3f9");
+    assert_eq!(exchange(&endpoint(unlisted), &endpoint(first)).await, (None, None));
 }
 
 #[tokio::test]
-async fn a_daemon_cannot_pose_as_another() {
-    let [_, second, third] = memberships("k3f9").map(tls);
+async fn daemon_cannot_impersonate_another() {
+    let [_, second, third] = create_memberships("k3f9").map(endpoint);
     assert_eq!(exchange(&third, &second).await, (None, None));
 }
 
 #[tokio::test]
-async fn tls_1_2_gets_only_an_alert() {
+async fn tls_1_2_is_refused_with_alert() {
     const ALERT: u8 = 21;
     // A ClientHello with one cipher suite and no extension.
     let hello = [&[22, 3, 1, 0, 45, 1, 0, 0, 41, 3, 3][..], &[7; 32], &[0, 0, 2, 0xc0, 0x2f, 1, 0]].concat();
-    let [first] = memberships("k3f9").map(tls);
-    let answer = answer_to(&first, &hello).await;
-    assert_eq!((answer[0], answer.len()), (ALERT, 7));
+    let [first] = create_memberships("k3f9").map(endpoint);
+    let response = assert_rejected(&first, &hello).await;
+    assert_eq!((response[0], response.len()), (ALERT, 7));
 }
 
 #[tokio::test]
-async fn a_recorded_connection_cannot_be_replayed() {
-    let [first, second] = memberships("k3f9").map(tls);
-    let (near, tap) = duplex(BUFFER_BYTES);
+async fn recorded_connection_cannot_be_replayed() {
+    let [first, second] = create_memberships("k3f9").map(endpoint);
+    let (client_end, tap) = duplex(BUFFER_BYTES);
     let (mut to_server, from_tap) = duplex(BUFFER_BYTES);
     let (mut from_client, to_client) = split(tap);
     let mut recorded = Vec::new();
-    let call = async {
-        let mut stream = second.connect(near, 1).await.unwrap();
+    let client_task = async {
+        let mut stream = second.connect(client_end, 1).await.unwrap();
         stream.write_all(&MESSAGE).await.unwrap();
         stream.shutdown().await.unwrap();
         stream
     };
-    let record = async {
+    let record_task = async {
         let mut buffer = [0; 4_096];
         while let Ok(length @ 1..) = from_client.read(&mut buffer).await {
             recorded.extend_from_slice(&buffer[..length]);
             to_server.write_all(&buffer[..length]).await.unwrap();
         }
     };
-    let answer = async { copy(&mut first.accept(join(from_tap, to_client)).await.unwrap().1, &mut sink()).await };
-    assert_eq!(tokio::join!(call, record, answer).2.unwrap(), MESSAGE.len() as u64);
-    answer_to(&first, &recorded).await;
+    let server_task = async { copy(&mut first.accept(join(from_tap, to_client)).await.unwrap().1, &mut sink()).await };
+    assert_eq!(tokio::join!(client_task, record_task, server_task).2.unwrap(), MESSAGE.len() as u64);
+    assert_rejected(&first, &recorded).await;
 }
 
 #[test]
-fn a_certificate_is_valid_whatever_the_clock_says() {
-    let [first] = memberships("k3f9").map(tls);
+fn certificate_is_valid_regardless_of_clock() {
+    let [first] = create_memberships("k3f9").map(endpoint);
     let provider = Arc::clone(first.connector.config().crypto_provider());
-    let verifier = WebPkiServerVerifier::builder_with_provider(roots(&first.membership), provider).build().unwrap();
+    let verifier =
+        WebPkiServerVerifier::builder_with_provider(root_store(&first.membership), provider).build().unwrap();
     let certificate = CertificateDer::from(first.membership.nodes[0].certificate.clone());
     let name = ServerName::try_from(server_name(1)).unwrap();
     for year in [1970, 2000, 2039, 9999] {
@@ -175,8 +177,8 @@ fn a_certificate_is_valid_whatever_the_clock_says() {
     }
 }
 
-fn roots(membership: &Membership) -> Arc<RootCertStore> {
-    let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from(membership.authority.clone())).unwrap();
-    Arc::new(roots)
+fn root_store(membership: &Membership) -> Arc<RootCertStore> {
+    let mut root_store = RootCertStore::empty();
+    root_store.add(CertificateDer::from(membership.ca_certificate.clone())).unwrap();
+    Arc::new(root_store)
 }

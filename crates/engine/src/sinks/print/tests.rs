@@ -1,130 +1,149 @@
-//! Printing that is stopped after any byte, and continued by another printer.
+//! Tests that printing can stop after any byte and resume in another printer.
 
 use std::sync::{Arc, Mutex};
 
 use proptest::prelude::*;
 use titan_platform::sync::lock;
-use titan_proto::capture::header;
+use titan_proto::capture::encode_header;
 use titan_proto::id::{Epoch, JobId};
-use titan_spec::batch::printing::Order;
-use titan_store::spool::spool_of;
+use titan_spec::batch::output::OutputOrder;
+use titan_store::spool::batch_spool;
 
 use super::*;
-use crate::tasks::Asked;
+use crate::tasks::TaskInvocation;
 
 const TASK: TaskId = TaskId { job: JobId(0), index: 0 };
 const ATTEMPT: AttemptId = AttemptId { epoch: Epoch(1), number: 1 };
 
-type Streams = Arc<Mutex<[Vec<u8>; 2]>>;
+type CapturedStreams = Arc<Mutex<[Vec<u8>; 2]>>;
 
-/// A reader that stops after some bytes.
-struct Reader {
-    streams: Streams,
-    room: usize,
+/// A console that accepts a limited number of bytes, and then blocks.
+struct LimitedConsole {
+    streams: CapturedStreams,
+    remaining_bytes: usize,
 }
 
-impl Console for Reader {
-    fn write(&mut self, channel: Channel, bytes: &[u8]) -> io::Result<usize> {
-        let length = bytes.len().min(self.room);
-        self.room -= length;
-        lock(&self.streams)[usize::from(channel == Channel::Stderr)].extend(&bytes[..length]);
+impl Console for LimitedConsole {
+    fn write(&mut self, channel: CaptureChannel, bytes: &[u8]) -> io::Result<usize> {
+        let length = bytes.len().min(self.remaining_bytes);
+        self.remaining_bytes -= length;
+        lock(&self.streams)[usize::from(channel == CaptureChannel::Stderr)].extend(&bytes[..length]);
         if length == 0 { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(length) }
     }
 
-    fn wait(&mut self, _channel: Channel) -> BoxFuture<'static, ()> {
+    fn wait_writable(&mut self, _channel: CaptureChannel) -> BoxFuture<'static, ()> {
         Box::pin(async {})
     }
 }
 
-struct Fixture {
-    batch: tempfile::TempDir,
+struct PrinterFixture {
+    batch_dir: tempfile::TempDir,
     spool: Spool,
-    output: TaskOutput,
-    streams: Streams,
+    mode: TaskOutputMode,
+    streams: CapturedStreams,
 }
 
-impl Fixture {
-    /// Stores the result of an attempt.
-    fn new(output: TaskOutput, result: &[u8]) -> Self {
-        let batch = tempfile::tempdir().unwrap();
-        let spool = spool_of(batch.path());
-        spool.prepare().unwrap();
-        let mut writer = spool.writer(u64::MAX, 1);
+impl PrinterFixture {
+    /// Creates a spool that contains `result` as the output of [`ATTEMPT`].
+    fn new(mode: TaskOutputMode, result: &[u8]) -> Self {
+        let batch_dir = tempfile::tempdir().unwrap();
+        let spool = batch_spool(batch_dir.path());
+        spool.create_dir().unwrap();
+        let max_partials = 1;
+        let mut writer = spool.writer(u64::MAX, max_partials);
         writer.append(ATTEMPT, result).unwrap();
-        writer.end(ATTEMPT).unwrap();
-        Self { batch, spool, output, streams: Streams::default() }
+        writer.finish_unchecked(ATTEMPT).unwrap();
+        Self { batch_dir, spool, mode, streams: CapturedStreams::default() }
     }
 
-    /// Runs one printer until it is done or its reader stops.
-    fn print(&self, room: usize, start: impl FnOnce(&mut Printer) -> io::Result<()>) -> io::Result<()> {
-        let reader = Box::new(Reader { streams: Arc::clone(&self.streams), room });
-        let mut printer = Printer::open(reader, self.output.clone(), self.batch.path(), self.spool.clone(), &|_| true)?;
+    /// Runs a new printer until it is idle or has printed `max_bytes`.
+    fn print(&self, max_bytes: usize, start: impl FnOnce(&mut OutputPrinter) -> io::Result<()>) -> io::Result<()> {
+        let console = Box::new(LimitedConsole { streams: Arc::clone(&self.streams), remaining_bytes: max_bytes });
+        let mut printer =
+            OutputPrinter::open(console, self.mode.clone(), self.batch_dir.path(), self.spool.clone(), &|_| true)?;
         start(&mut printer)?;
-        while printer.step()? == Step::Progressed {}
+        while printer.step()? == PrintStep::Progressed {}
         printer.close();
         Ok(())
     }
 }
 
-fn record(channel: Channel, bytes: &[u8]) -> Vec<u8> {
-    [&header(channel, bytes.len() as u32), bytes].concat()
+fn encode_record(channel: CaptureChannel, bytes: &[u8]) -> Vec<u8> {
+    [&encode_header(channel, bytes.len() as u32), bytes].concat()
 }
 
-fn start_running(printer: &mut Printer) -> io::Result<()> {
+fn start_running_attempt(printer: &mut OutputPrinter) -> io::Result<()> {
     printer.follow(ATTEMPT, TASK, &[b"tag".to_vec()])?;
     printer.start_new_lines()
 }
 
-fn start_ended(printer: &mut Printer) -> io::Result<()> {
-    let state = Lifecycle::Failed;
+fn start_finished_task(printer: &mut OutputPrinter) -> io::Result<()> {
+    let state = TaskLifecycle::Failed;
     let attempt = Some(ATTEMPT);
-    let end =
-        TaskEnd { task: TASK, state, attempt, attempts: 1, host: None, has_result: true, process: None, reason: None };
-    let asked = Asked { values: vec![b"tag".to_vec()], ..Asked::default() };
-    printer.spool.keep(ATTEMPT, TASK)?;
-    printer.start(&TaskRecord { end, host: None, asked, committed: Vec::new(), ended: Duration::ZERO }, None)
+    let outcome = TaskOutcome {
+        task: TASK,
+        state,
+        attempt,
+        attempt_count: 1,
+        host: None,
+        has_result: true,
+        process: None,
+        reason: None,
+    };
+    let invocation = TaskInvocation { values: vec![b"tag".to_vec()], ..TaskInvocation::default() };
+    printer.spool.assign(ATTEMPT, TASK)?;
+    printer.start_task(
+        &TaskRecord { outcome, host: None, invocation, output_paths: Vec::new(), finished_at: Duration::ZERO },
+        None,
+    )
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn each_byte_is_printed_once_wherever_printing_stops(
+    fn prints_each_byte_once_wherever_printing_stops(
         records in prop::collection::vec((0..2_usize, prop_oneof![1..99_usize, 1..=65_536_usize]), 0..6),
-        stops in prop::collection::vec(prop_oneof![0..99_usize, 0..50_000_usize], 0..6),
-        (tags, is_live) in any::<(bool, bool)>(),
+        stop_after_bytes in prop::collection::vec(prop_oneof![0..99_usize, 0..50_000_usize], 0..6),
+        (is_tagged, is_live) in any::<(bool, bool)>(),
     ) {
-        let (mut result, mut expected) = (Vec::new(), [Vec::new(), Vec::new()]);
+        let mut result = Vec::new();
+        let mut expected = [Vec::new(), Vec::new()];
         for (stream, length) in records {
-            let bytes: Vec<u8> = (0..length).map(|at| (at % 251) as u8).collect();
-            result.extend(record(STREAMS[stream], &bytes));
+            let bytes: Vec<u8> = (0..length).map(|offset| (offset % 251) as u8).collect();
+            result.extend(encode_record(STREAMS[stream], &bytes));
             expected[stream].extend(bytes);
         }
-        result.extend([record(Channel::Entry, b"a file"), record(Channel::Content, b"its bytes")].concat());
-        let tag = if tags { Tag::Values } else { Tag::None };
-        let output = if is_live { TaskOutput::Lines { tag } } else { TaskOutput::grouped(Order::Completion, tag) };
-        let fixture = Fixture::new(output, &result);
-        for room in stops {
-            fixture.print(room, if is_live { start_running } else { start_ended })?;
+        result.extend([encode_record(CaptureChannel::Entry, b"a file"), encode_record(CaptureChannel::Content, b"its bytes")].concat());
+        let tag = if is_tagged { LineTag::Values } else { LineTag::None };
+        let mode = if is_live { TaskOutputMode::Lines { tag } } else { TaskOutputMode::grouped(OutputOrder::Completion, tag) };
+        let fixture = PrinterFixture::new(mode, &result);
+        for max_bytes in stop_after_bytes {
+            fixture.print(max_bytes, if is_live { start_running_attempt } else { start_finished_task })?;
         }
-        fixture.print(usize::MAX, start_ended)?;
-        let expected = expected.map(|bytes| if tags { Tagged::new(&[b"tag".to_vec()]).apply(&bytes) } else { bytes });
+        fixture.print(usize::MAX, start_finished_task)?;
+        let expected = expected.map(|bytes| if is_tagged { LineTagger::new(&[b"tag".to_vec()]).apply(&bytes) } else { bytes });
         prop_assert!(*lock(&fixture.streams) == expected);
     }
 }
 
 #[test]
-fn a_torn_line_is_completed_even_if_its_attempt_is_gone() {
-    let fixture = Fixture::new(TaskOutput::Lines { tag: Tag::None }, &record(Channel::Stdout, b"one\ntwo\nthree\n"));
-    fixture.print(5, start_running).unwrap();
-    for room in [0, 1, 99, 99] {
-        fixture.print(room, |_| Ok(())).unwrap();
+fn completes_partial_line_without_its_attempt() {
+    let fixture = PrinterFixture::new(
+        TaskOutputMode::Lines { tag: LineTag::None },
+        &encode_record(CaptureChannel::Stdout, b"one\ntwo\nthree\n"),
+    );
+    // Stop after the first byte of the second line.
+    fixture.print(5, start_running_attempt).unwrap();
+    for max_bytes in [0, 1, 99, 99] {
+        fixture.print(max_bytes, |_| Ok(())).unwrap();
     }
     assert_eq!(lock(&fixture.streams)[STDOUT], b"one\ntwo\n");
 }
 
 #[test]
-fn a_malformed_result_is_an_error() {
-    let error = Fixture::new(TaskOutput::default(), b"no record").print(99, start_ended).unwrap_err();
+fn malformed_result_is_error() {
+    let error =
+        PrinterFixture::new(TaskOutputMode::default(), b"no record").print(99, start_finished_task).unwrap_err();
     assert_eq!(error.to_string(), "the captured stdout and stderr are malformed");
 }

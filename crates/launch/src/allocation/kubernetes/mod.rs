@@ -1,39 +1,41 @@
-//! Kubernetes, through the user's own `kubectl`. Each allocation is a bare pod, which later commands find by its labels.
+//! Allocates hosts on Kubernetes through the user's `kubectl`. Each allocation is a bare pod, identified by its labels.
 //!
-//! - [`manifest`]: builds a pod and reads its status. [`pull`]: failed image pulls.
+//! - [`manifest`]: builds a pod's manifest and interprets its status.
+//! - [`image_pull`]: classifies failed image pulls.
 
+mod image_pull;
 mod manifest;
-mod pull;
 
 use std::path::Path;
 
 use serde_json::Value;
 use titan_config::cluster::Host;
 use titan_config::cluster::kubernetes::Pod;
-use titan_store::hash::sha256;
+use titan_store::hash::sha256_hex;
 use titan_store::lock;
 use tokio::sync::OnceCell;
 
-use super::durable::{Job, JobState, Scheduler, Submitted};
-use super::placeholder::{connector, placeholder};
-use super::site::{Site, command_line};
-use crate::child::is_program;
-use crate::{LaunchError, LaunchErrorKind, Launching};
-use manifest::{Metadata, text};
+use super::durable::{ExternalScheduler, SchedulerJob, SchedulerJobState, SubmitOutcome};
+use super::placeholder::{connector_script, placeholder_script};
+use super::submit_host::{SubmitHost, shell_join};
+use crate::child::program_exists;
+use crate::{LaunchContext, LaunchError, LaunchErrorKind};
+use manifest::{PodMetadata, str_or_empty};
 
 const MANAGED_BY: (&str, &str) = ("app.kubernetes.io/managed-by", "titan");
 const BATCH_LABEL: &str = "titan/batch";
-/// Identifies a host of one batch, among the pods of all users of a namespace.
+/// Identifies one host of one batch. The value is unique across all users of a namespace.
 const WORKER_LABEL: &str = "titan/worker";
 /// Identifies the user and the machine that created the pod.
 const OWNER_LABEL: &str = "titan/owner";
 const DIRECTORY_ANNOTATION: &str = "titan/batch-directory";
-/// The placeholder is alone in its container.
-const KEY: &str = "pod";
-const REQUEST_TIMEOUT: &str = "--request-timeout=60s";
+/// Identifies the allocation in the placeholder script. A constant suffices, because each container runs only one
+/// placeholder.
+const PLACEHOLDER_KEY: &str = "pod";
+const REQUEST_TIMEOUT_ARG: &str = "--request-timeout=60s";
 const RESTRICTED_VIOLATION: &str = "violates PodSecurity \"restricted";
-/// Parts of the messages for an API server that cannot be reached, or is overloaded.
-const UNAVAILABLE: [&str; 8] = [
+/// Substrings of the errors that indicate an unreachable or overloaded API server.
+const UNAVAILABLE_PATTERNS: [&str; 8] = [
     "connection refused",
     "was refused",
     "Unable to connect to the server",
@@ -44,221 +46,245 @@ const UNAVAILABLE: [&str; 8] = [
     "(TooManyRequests)",
 ];
 
-pub(super) struct Kubernetes {
-    host: String,
-    pod: Pod,
+pub(super) struct KubernetesScheduler {
+    host_name: String,
+    pod_config: Pod,
     template: OnceCell<Option<Value>>,
 }
 
-impl Kubernetes {
-    pub(super) fn new(host: &Host, pod: Pod) -> Self {
-        Self { host: host.name.clone(), pod, template: OnceCell::new() }
+impl KubernetesScheduler {
+    pub(super) fn new(host: &Host, pod_config: Pod) -> Self {
+        Self { host_name: host.name.clone(), pod_config, template: OnceCell::new() }
     }
 
     /// Returns a script that runs `kubectl`. Arguments may be appended to it.
-    fn kubectl(&self, namespace: Option<&str>, arguments: &[&str]) -> String {
-        let context = self.pod.context.iter().map(|context| format!("--context={context}"));
+    fn kubectl_script(&self, namespace: Option<&str>, arguments: &[&str]) -> String {
+        let context = self.pod_config.context.iter().map(|context| format!("--context={context}"));
         let namespace = namespace.map(|namespace| format!("--namespace={namespace}"));
         let arguments = context.chain(namespace).chain(arguments.iter().map(|argument| (*argument).to_owned()));
-        format!("exec kubectl {}", command_line(arguments))
+        format!("exec kubectl {}", shell_join(arguments))
     }
 
-    /// Runs `kubectl`, and returns the object that it prints.
+    /// Runs `kubectl` and parses its JSON output.
     async fn request(
         &self,
-        launching: &Launching,
+        launch_context: &LaunchContext,
         namespace: Option<&str>,
         arguments: &[&str],
         input: &str,
     ) -> Result<Value, LaunchError> {
-        if !is_program("kubectl") {
-            return Err(LaunchError::no_program("kubectl", &std::io::ErrorKind::NotFound.into()));
+        if !program_exists("kubectl") {
+            return Err(LaunchError::spawn_failed("kubectl", &std::io::ErrorKind::NotFound.into()));
         }
-        let script = self.kubectl(namespace, &[arguments, &[REQUEST_TIMEOUT, "--output=json"]].concat());
-        let output = Site::Local.run(launching, script, input).await?;
+        let script = self.kubectl_script(namespace, &[arguments, &[REQUEST_TIMEOUT_ARG, "--output=json"]].concat());
+        let output = SubmitHost::Local.run(launch_context, script, input).await?;
         let object = serde_json::from_str(&output.stdout).ok().filter(|_| output.is_success);
-        object.ok_or_else(|| failure(&output.stderr))
+        object.ok_or_else(|| parse_kubectl_error(&output.stderr))
     }
 
-    /// Has `kubectl` convert the template, which is usually YAML.
-    async fn template(&self, launching: &Launching) -> Result<&Option<Value>, LaunchError> {
+    /// Returns the pod template, if one is configured. The template is usually YAML, so the first call converts it to
+    /// JSON with `kubectl`.
+    async fn load_template(&self, launch_context: &LaunchContext) -> Result<&Option<Value>, LaunchError> {
         let convert = async || {
-            let Some(path) = &self.pod.template else { return Ok(None) };
+            let Some(path) = &self.pod_config.template else { return Ok(None) };
             let text = std::fs::read_to_string(path).map_err(|error| invalid_template(path, &error.to_string()))?;
             let arguments = ["create", "--dry-run=client", "--validate=false", "--filename=-"];
-            match self.request(launching, self.pod.namespace.as_deref(), &arguments, &text).await {
+            match self.request(launch_context, self.pod_config.namespace.as_deref(), &arguments, &text).await {
                 Err(error) if error.kind == LaunchErrorKind::Permanent => Err(invalid_template(path, &error.reason)),
-                converted => converted.map(Some),
+                result => result.map(Some),
             }
         };
         self.template.get_or_try_init(convert).await
     }
 
-    async fn namespace(&self, launching: &Launching) -> Result<Option<&str>, LaunchError> {
-        if let Some(namespace) = &self.pod.namespace {
+    async fn namespace(&self, launch_context: &LaunchContext) -> Result<Option<&str>, LaunchError> {
+        if let Some(namespace) = &self.pod_config.namespace {
             return Ok(Some(namespace));
         }
-        Ok(self.template(launching).await?.as_ref().and_then(|template| template["metadata"]["namespace"].as_str()))
+        Ok(self
+            .load_template(launch_context)
+            .await?
+            .as_ref()
+            .and_then(|template| template["metadata"]["namespace"].as_str()))
     }
 
-    async fn list(&self, launching: &Launching, label: &str, value: &str) -> Result<Vec<Value>, LaunchError> {
-        let namespace = self.namespace(launching).await?;
+    async fn list_pods(
+        &self,
+        launch_context: &LaunchContext,
+        label: &str,
+        value: &str,
+    ) -> Result<Vec<Value>, LaunchError> {
+        let namespace = self.namespace(launch_context).await?;
         let selector = format!("--selector={label}={value}");
-        let mut list = self.request(launching, namespace, &["get", "pods", &selector], "").await?;
+        let mut list = self.request(launch_context, namespace, &["get", "pods", &selector], "").await?;
         Ok(list.get_mut("items").and_then(Value::as_array_mut).map(std::mem::take).unwrap_or_default())
     }
 
-    /// Kubernetes lists a namespace that does not exist as empty. The check is skipped for users who may not read it.
-    async fn check_namespace(&self, launching: &Launching) -> Result<(), LaunchError> {
-        let Some(namespace) = self.namespace(launching).await? else { return Ok(()) };
-        match self.request(launching, None, &["get", "namespace", namespace], "").await {
+    /// Fails if the namespace does not exist. `kubectl get pods` cannot detect this, because it returns an empty list.
+    /// The check is skipped if the user may not read the namespace.
+    async fn check_namespace(&self, launch_context: &LaunchContext) -> Result<(), LaunchError> {
+        let Some(namespace) = self.namespace(launch_context).await? else { return Ok(()) };
+        match self.request(launch_context, None, &["get", "namespace", namespace], "").await {
             Err(error) if error.reason.contains("(NotFound)") => Err(error),
             _ => Ok(()),
         }
     }
 
-    fn worker_label(&self, launching: &Launching) -> String {
-        digest(&format!("{} {}", launching.token, self.host))
+    fn worker_label(&self, launch_context: &LaunchContext) -> String {
+        short_hash(&format!("{} {}", launch_context.batch_token, self.host_name))
     }
 
-    fn job(&self, pod: &Value) -> Job {
-        let name = text(&pod["metadata"]["name"]);
+    fn job_from_pod(&self, pod: &Value) -> SchedulerJob {
+        let name = str_or_empty(&pod["metadata"]["name"]);
         let namespace = pod["metadata"]["namespace"].as_str();
-        let delete = ["delete", "pods", "--wait=false", "--ignore-not-found", REQUEST_TIMEOUT];
-        Job {
+        let delete_args = ["delete", "pods", "--wait=false", "--ignore-not-found", REQUEST_TIMEOUT_ARG];
+        SchedulerJob {
             id: name.chars().filter(|c| c.is_ascii_alphanumeric() || "-.".contains(*c)).collect(),
-            state: manifest::state(pod),
-            cancel: Some(self.kubectl(namespace, &delete)),
-            connect: vec![self.exec(pod, &connector(KEY))],
+            state: manifest::job_state(pod),
+            cancel_command: Some(self.kubectl_script(namespace, &delete_args)),
+            connect_commands: vec![self.exec_script(pod, &connector_script(PLACEHOLDER_KEY))],
         }
     }
 
-    /// Returns a script that runs a script of `sh` in the pod.
-    fn exec(&self, pod: &Value, script: &str) -> String {
-        let name = text(&pod["metadata"]["name"]);
+    /// Returns a script that runs `script` in the pod's first container.
+    fn exec_script(&self, pod: &Value, script: &str) -> String {
+        let name = str_or_empty(&pod["metadata"]["name"]);
         let namespace = pod["metadata"]["namespace"].as_str();
-        let container = format!("--container={}", text(&pod["spec"]["containers"][0]["name"]));
-        self.kubectl(namespace, &["exec", "-i", &container, name, "--", "sh", "-c", script])
+        let container = format!("--container={}", str_or_empty(&pod["spec"]["containers"][0]["name"]));
+        self.kubectl_script(namespace, &["exec", "-i", &container, name, "--", "sh", "-c", script])
     }
 
-    /// A kubelet reports a container's start up to a second late, which is longer than the start takes.
-    async fn has_started_unreported(&self, pod: &Value, launching: &Launching) -> bool {
+    /// Checks whether a new pod already accepts `kubectl exec`. The kubelet reports a container's start up to a second
+    /// late, which is longer than the start itself takes.
+    async fn is_running_but_unreported(&self, pod: &Value, launch_context: &LaunchContext) -> bool {
         manifest::is_starting(pod)
-            && Site::Local.run(launching, self.exec(pod, ":"), "").await.is_ok_and(|output| output.is_success)
+            && SubmitHost::Local
+                .run(launch_context, self.exec_script(pod, ":"), "")
+                .await
+                .is_ok_and(|output| output.is_success)
     }
 }
 
-impl Scheduler for Kubernetes {
-    fn site(&self) -> &Site {
-        &Site::Local
+impl ExternalScheduler for KubernetesScheduler {
+    fn submit_host(&self) -> &SubmitHost {
+        &SubmitHost::Local
     }
 
-    async fn submit(&self, launching: &Launching) -> Result<Submitted, LaunchError> {
-        let batch = dns_label(&launching.batch);
-        let directory = launching.directory.as_ref().and_then(|directory| std::path::absolute(directory).ok());
-        let metadata = Metadata {
-            name_prefix: format!("titan-{batch}-{}-", dns_label(&self.host)),
+    async fn submit(&self, launch_context: &LaunchContext) -> Result<SubmitOutcome, LaunchError> {
+        let batch = dns_label(&launch_context.batch_id);
+        let dir = launch_context.batch_dir.as_ref().and_then(|dir| std::path::absolute(dir).ok());
+        let metadata = PodMetadata {
+            name_prefix: format!("titan-{batch}-{}-", dns_label(&self.host_name)),
             labels: vec![
                 (MANAGED_BY.0, MANAGED_BY.1.to_owned()),
                 (BATCH_LABEL, batch),
-                (WORKER_LABEL, self.worker_label(launching)),
-                (OWNER_LABEL, owner()),
+                (WORKER_LABEL, self.worker_label(launch_context)),
+                (OWNER_LABEL, owner_label()),
             ],
-            annotations: Vec::from_iter(directory.map(|it| (DIRECTORY_ANNOTATION, it.to_string_lossy().into_owned()))),
+            annotations: Vec::from_iter(dir.map(|dir| (DIRECTORY_ANNOTATION, dir.to_string_lossy().into_owned()))),
         };
-        let template = self.template(launching).await?.clone();
-        let script = placeholder(KEY, launching.lease);
-        let mut manifest = manifest::build(template, &self.pod, metadata, &script)
-            .map_err(|problem| invalid_template(self.pod.template.as_deref().unwrap_or(Path::new("")), problem))?;
-        // The template's conversion keeps unknown fields, and only validation finds those typos.
-        let validate = if self.pod.template.is_some() { "--validate=true" } else { "--validate=false" };
-        let namespace = self.namespace(launching).await?;
-        let arguments = ["create", validate, "--filename=-"];
-        let mut created = self.request(launching, namespace, &arguments, &manifest.to_string()).await;
-        // Only a refusal shows the level, since users may not read their namespace. A template's author chooses the user.
-        if self.pod.template.is_none() && created.as_ref().is_err_and(|it| it.reason.contains(RESTRICTED_VIOLATION)) {
+        let template = self.load_template(launch_context).await?.clone();
+        let script = placeholder_script(PLACEHOLDER_KEY, launch_context.lease);
+        let mut manifest = manifest::build(template, &self.pod_config, metadata, &script).map_err(|message| {
+            invalid_template(self.pod_config.template.as_deref().unwrap_or(Path::new("")), message)
+        })?;
+        // Converting the template preserves unknown fields, so only validation catches misspelled ones.
+        let validate_arg = if self.pod_config.template.is_some() { "--validate=true" } else { "--validate=false" };
+        let namespace = self.namespace(launch_context).await?;
+        let arguments = ["create", validate_arg, "--filename=-"];
+        let mut result = self.request(launch_context, namespace, &arguments, &manifest.to_string()).await;
+        // Users may not be allowed to read their namespace, so a "restricted" Pod Security level is only discovered
+        // when a pod is rejected. Retry with a compliant security context, unless there is a template: its author
+        // chooses the container's user.
+        if self.pod_config.template.is_none()
+            && result.as_ref().is_err_and(|error| error.reason.contains(RESTRICTED_VIOLATION))
+        {
             manifest["spec"]["containers"][0]["securityContext"] = manifest::restricted_context();
-            created = self.request(launching, namespace, &arguments, &manifest.to_string()).await;
+            result = self.request(launch_context, namespace, &arguments, &manifest.to_string()).await;
         }
-        match created {
-            Ok(pod) => Ok(Submitted::Accepted(self.job(&pod))),
-            Err(error) => quota_wait(&error.reason).map(Submitted::Deferred).ok_or(error),
+        match result {
+            Ok(pod) => Ok(SubmitOutcome::Accepted(self.job_from_pod(&pod))),
+            Err(error) => quota_wait_reason(&error.reason).map(SubmitOutcome::Deferred).ok_or(error),
         }
     }
 
-    async fn jobs(&self, launching: &Launching) -> Result<Vec<Job>, LaunchError> {
-        let pods = self.list(launching, WORKER_LABEL, &self.worker_label(launching)).await?;
-        let mut jobs: Vec<Job> = pods.iter().map(|pod| self.job(pod)).collect();
+    async fn list_jobs(&self, launch_context: &LaunchContext) -> Result<Vec<SchedulerJob>, LaunchError> {
+        let pods = self.list_pods(launch_context, WORKER_LABEL, &self.worker_label(launch_context)).await?;
+        let mut jobs: Vec<SchedulerJob> = pods.iter().map(|pod| self.job_from_pod(pod)).collect();
         for (job, pod) in jobs.iter_mut().zip(&pods) {
-            if matches!(job.state, JobState::Pending(_)) && self.has_started_unreported(pod, launching).await {
-                job.state = JobState::Running(manifest::terms(pod));
+            if matches!(job.state, SchedulerJobState::Pending(_))
+                && self.is_running_but_unreported(pod, launch_context).await
+            {
+                job.state = SchedulerJobState::Running(manifest::allocation_terms(pod));
             }
         }
         Ok(jobs)
     }
 }
 
-/// Returns the names of the pods that Titan has left in a pool's namespace, and deletes them if `deletes` is true. These are
-/// all that have stopped, and this user's own whose batch is not running.
-pub async fn clean(host: &Host, launching: &Launching, deletes: bool) -> Result<Vec<String>, LaunchError> {
-    let Some(kubernetes) = host.pod().map(|pod| Kubernetes::new(host, pod)) else { return Ok(Vec::new()) };
-    let is_left = |pod: &&Value| {
+/// Returns the names of Titan's orphaned pods in a pool's namespace, and deletes them if `delete` is set.
+///
+/// A pod is orphaned if its batch is not running, and it has either stopped or belongs to the current user.
+pub async fn clean(host: &Host, launch_context: &LaunchContext, delete: bool) -> Result<Vec<String>, LaunchError> {
+    let Some(kubernetes) = host.pod().map(|pod| KubernetesScheduler::new(host, pod)) else { return Ok(Vec::new()) };
+    let is_orphaned = |pod: &&Value| {
         let metadata = &pod["metadata"];
-        let has_stopped = matches!(manifest::state(pod), JobState::Ended(_));
-        let directory = metadata["annotations"][DIRECTORY_ANNOTATION].as_str();
-        let is_in_use = directory.is_some_and(|directory| lock::holder(Path::new(directory)).is_some());
-        !is_in_use && (has_stopped || metadata["labels"][OWNER_LABEL] == owner())
+        let has_stopped = matches!(manifest::job_state(pod), SchedulerJobState::Ended(_));
+        let dir = metadata["annotations"][DIRECTORY_ANNOTATION].as_str();
+        let is_in_use = dir.is_some_and(|dir| lock::batch_holder(Path::new(dir)).is_some());
+        !is_in_use && (has_stopped || metadata["labels"][OWNER_LABEL] == owner_label())
     };
-    let pods = kubernetes.list(launching, MANAGED_BY.0, MANAGED_BY.1).await?;
+    let pods = kubernetes.list_pods(launch_context, MANAGED_BY.0, MANAGED_BY.1).await?;
     if pods.is_empty() {
-        kubernetes.check_namespace(launching).await?;
+        kubernetes.check_namespace(launch_context).await?;
     }
-    let jobs: Vec<Job> = pods.iter().filter(is_left).map(|pod| kubernetes.job(pod)).collect();
+    let jobs: Vec<SchedulerJob> = pods.iter().filter(is_orphaned).map(|pod| kubernetes.job_from_pod(pod)).collect();
     let names: Vec<String> = jobs.iter().map(|job| job.id.clone()).collect();
-    if let Some(delete) = jobs.first().and_then(|job| job.cancel.as_ref()).filter(|_| deletes) {
-        let output = Site::Local.run(launching, format!("{delete} {}", names.join(" ")), "").await?;
+    if let Some(delete_command) = jobs.first().and_then(|job| job.cancel_command.as_ref()).filter(|_| delete) {
+        let output = SubmitHost::Local.run(launch_context, format!("{delete_command} {}", names.join(" ")), "").await?;
         if !output.is_success {
-            return Err(failure(&output.stderr));
+            return Err(parse_kubectl_error(&output.stderr));
         }
     }
     Ok(names)
 }
 
-fn digest(text: &str) -> String {
-    sha256(text.as_bytes())[..20].to_owned()
+fn short_hash(text: &str) -> String {
+    sha256_hex(text.as_bytes())[..20].to_owned()
 }
 
-fn owner() -> String {
-    digest(&format!("{} {:?}", rustix::process::getuid().as_raw(), rustix::system::uname().nodename()))
+fn owner_label() -> String {
+    short_hash(&format!("{} {:?}", rustix::process::getuid().as_raw(), rustix::system::uname().nodename()))
 }
 
-/// Reduces a name to what Kubernetes allows in names and label values.
+/// Sanitizes `name` for use in Kubernetes object names and label values.
 fn dns_label(name: &str) -> String {
     let characters =
         name.chars().take(24).map(|c| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' });
     characters.collect::<String>().trim_matches('-').to_owned()
 }
 
-fn invalid_template(path: &Path, problem: &str) -> LaunchError {
-    let reason = format!("cannot use the pod template {}: {problem}", path.display());
+fn invalid_template(path: &Path, message: &str) -> LaunchError {
+    let reason = format!("cannot use the pod template {}: {message}", path.display());
     LaunchError::new(reason, None, LaunchErrorKind::Permanent)
 }
 
-/// Explains a failure of `kubectl` in its own words.
-fn failure(stderr: &str) -> LaunchError {
-    let is_log = |line: &str| line.get(1..5).is_some_and(|date| date.bytes().all(|byte| byte.is_ascii_digit()));
-    let lines = stderr.lines().filter(|line| !line.is_empty() && !is_log(line) && !line.starts_with("Warning:"));
+/// Converts the stderr of a failed `kubectl` command into an error that quotes its message.
+fn parse_kubectl_error(stderr: &str) -> LaunchError {
+    let is_log_line = |line: &str| line.get(1..5).is_some_and(|date| date.bytes().all(|byte| byte.is_ascii_digit()));
+    let lines = stderr.lines().filter(|line| !line.is_empty() && !is_log_line(line) && !line.starts_with("Warning:"));
     let message = lines.collect::<Vec<_>>().join(" ").replace("error when creating \"STDIN\": ", "");
-    let message =
-        Some(message.trim_start_matches("error: ")).filter(|it| !it.is_empty()).unwrap_or("unexpected output");
-    let restrict =
+    let message = Some(message.trim_start_matches("error: "))
+        .filter(|message| !message.is_empty())
+        .unwrap_or("unexpected output");
+    let security_context_hint =
         format!("give each container of the template this securityContext: {}", manifest::restricted_context());
-    let (hint, kind) = if UNAVAILABLE.iter().any(|text| message.contains(text)) {
+    let (hint, kind) = if UNAVAILABLE_PATTERNS.iter().any(|pattern| message.contains(pattern)) {
         (Some("check that 'kubectl get pods' works"), LaunchErrorKind::Unreachable)
     } else if message.contains("(Unauthorized)") || message.contains("must be logged in") {
         (Some("renew the credentials in your kubeconfig"), LaunchErrorKind::Rejected)
     } else if message.contains(RESTRICTED_VIOLATION) && message.contains("securityContext") {
-        (Some(restrict.as_str()), LaunchErrorKind::Permanent)
+        (Some(security_context_hint.as_str()), LaunchErrorKind::Permanent)
     } else if message.contains("(Forbidden)") && message.contains(" cannot ") {
         (
             Some("Titan needs create, get, list and delete on pods, and create and get on pods/exec"),
@@ -270,8 +296,11 @@ fn failure(stderr: &str) -> LaunchError {
     LaunchError::new(format!("kubectl: {message}"), hint.map(str::to_owned), kind)
 }
 
-/// Describes the wait, if a pod was refused for a quota that other pods use up. A quota that none uses is too small.
-fn quota_wait(reason: &str) -> Option<String> {
+/// Returns a message for the user if a pod was rejected because other pods are using up a quota.
+///
+/// Returns `None` for other errors. This includes a quota that no pod is using, since it is too small to ever admit
+/// this pod.
+fn quota_wait_reason(reason: &str) -> Option<String> {
     let quota = &reason[reason.find("exceeded quota")?..];
     let used = quota.split_once("used: ")?.1.split(", limited").next()?;
     used.split(',').any(|resource| !resource.ends_with("=0")).then(|| format!("waiting to create a pod ({quota})"))
@@ -282,18 +311,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_quota_that_other_pods_use_is_waited_for() {
-        let refusal = |used| {
+    fn waits_for_quota_only_if_other_pods_use_it() {
+        let quota_error = |used| {
             format!("pods \"a\" is forbidden: exceeded quota: q, requested: cpu=4, used: {used}, limited: cpu=4")
         };
-        assert!(quota_wait(&refusal("cpu=10")).unwrap().starts_with("waiting to create a pod (exceeded quota: q, "));
-        assert_eq!(quota_wait(&refusal("cpu=0,pods=0")), None);
+        assert!(
+            quota_wait_reason(&quota_error("cpu=10"))
+                .unwrap()
+                .starts_with("waiting to create a pod (exceeded quota: q, ")
+        );
+        assert_eq!(quota_wait_reason(&quota_error("cpu=0,pods=0")), None);
     }
 
     #[test]
-    fn an_unreachable_server_is_not_a_permanent_failure() {
-        let error =
-            failure("E1226 10:00:00.1 7 memcache.go:265] noise\nThe connection to the server a:1 was refused\n");
+    fn unreachable_api_server_is_retryable() {
+        let error = parse_kubectl_error(
+            "E1226 10:00:00.1 7 memcache.go:265] noise\nThe connection to the server a:1 was refused\n",
+        );
         assert_eq!(error.reason, "kubectl: The connection to the server a:1 was refused");
         assert_eq!(error.kind, LaunchErrorKind::Unreachable);
     }

@@ -1,8 +1,9 @@
-//! Builds the command lines of Slurm's clients, which take many of their options from the environment.
+//! Builds the shell scripts that run Slurm's client tools. The tools read many options from the environment, so the
+//! scripts unset the variables that would interfere.
 
 use std::ffi::OsString;
 
-use super::super::site::command_line;
+use super::super::submit_host::shell_join;
 
 /// Variables that would make `squeue` and `scancel` skip a job.
 const FILTERS: &str = "SQUEUE_ACCOUNT SQUEUE_LICENSES SQUEUE_NAMES SQUEUE_PARTITION SQUEUE_QOS SQUEUE_STATES SQUEUE_USERS \
@@ -11,8 +12,9 @@ const FILTERS: &str = "SQUEUE_ACCOUNT SQUEUE_LICENSES SQUEUE_NAMES SQUEUE_PARTIT
 /// Variables that would redirect or label the streams of `srun`, or make `sbatch` wait or submit an array.
 const STREAM_OPTIONS: &str = "SLURM_LABELIO SLURM_STDINMODE SLURM_STDOUTMODE SLURM_STDERRMODE SRUN_INPUT SRUN_OUTPUT \
      SRUN_ERROR SBATCH_WAIT SBATCH_ARRAY_INX";
-/// Prefixes of the variables in srun's manual that describe a job or step as a whole. A step on one node must not inherit them.
-const STEP_OPTIONS: [&str; 26] = [
+/// Prefixes of the variables, from srun(1), that describe an entire job or step. A single-node step must not inherit
+/// them.
+const STEP_VARIABLE_PREFIXES: [&str; 26] = [
     "SLURM_BCAST",
     "SLURM_CPU_BIND",
     "SLURM_CPUS_PER_",
@@ -40,36 +42,42 @@ const STEP_OPTIONS: [&str; 26] = [
     "SRUN_EXPORT_ENV",
     "SRUN_SEGMENT_SIZE",
 ];
-/// Variables that lead to the controller.
-const CONNECTION: [&str; 3] = ["SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_JWT"];
+/// Variables that are needed to connect to the Slurm controller.
+const CONNECTION_VARIABLES: [&str; 3] = ["SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_JWT"];
 
-/// Runs its arguments. Many sites add Slurm to the PATH only in a login shell, whose start-up files must not use the streams.
+/// Executes the command that is appended to it.
+///
+/// Many clusters add Slurm to the `PATH` only in login shells, so this falls back to `bash -l`. The shell's startup
+/// files run with stdin and stdout redirected, so that they cannot interfere with the connection.
 const RUN: &str = r#"run() { command -v "$1" >/dev/null || ! command -v bash >/dev/null || exec bash -lc 'exec "$@" <&3 >&4 3<&- 4>&-' bash "$@" 3<&0 4>&1 </dev/null >/dev/null; exec "$@"; }; run"#;
 
-/// Returns a script that runs a client. Arguments may be appended to it.
-pub(super) fn client<A: AsRef<str>>(arguments: impl IntoIterator<Item = A>) -> String {
-    format!("unset {FILTERS} {STREAM_OPTIONS}; {RUN} {}", command_line(arguments))
+/// Returns a script that runs a Slurm tool. Arguments may be appended to it.
+pub(super) fn client_script<A: AsRef<str>>(arguments: impl IntoIterator<Item = A>) -> String {
+    format!("unset {FILTERS} {STREAM_OPTIONS}; {RUN} {}", shell_join(arguments))
 }
 
-/// Returns a script that requests a new job, even if this process runs in one.
-pub(super) fn new_job(arguments: &[String]) -> String {
+/// Returns a script that requests a new job, even if this process is running inside a job.
+pub(super) fn new_job_script(arguments: &[String]) -> String {
     let is_in_job = std::env::var_os("SLURM_JOB_ID").is_some();
     let is_inherited = |name: &str| name.starts_with("SLURM_") || name == "SRUN_CPUS_PER_TASK";
-    unset(|name| is_in_job && is_inherited(name) && !CONNECTION.contains(&name)) + &client(arguments)
+    unset_commands(|name| is_in_job && is_inherited(name) && !CONNECTION_VARIABLES.contains(&name))
+        + &client_script(arguments)
 }
 
 /// Returns a script that starts a step with all of a job's resources on one node.
-pub(super) fn step<A: AsRef<str>>(arguments: impl IntoIterator<Item = A>) -> String {
-    unset(|name| STEP_OPTIONS.iter().any(|prefix| name.starts_with(prefix))) + &client(arguments)
+pub(super) fn step_script<A: AsRef<str>>(arguments: impl IntoIterator<Item = A>) -> String {
+    unset_commands(|name| STEP_VARIABLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix)))
+        + &client_script(arguments)
 }
 
-/// Returns a script that starts a step in a job other than the one that this process may run in.
-pub(super) fn step_in_other_job(arguments: &[String]) -> String {
-    unset(|name| name.starts_with("SLURM_") && !CONNECTION.contains(&name)) + &step(arguments)
+/// Returns a script that starts a step in another job, ignoring any job that this process is running in.
+pub(super) fn step_in_other_job_script(arguments: &[String]) -> String {
+    unset_commands(|name| name.starts_with("SLURM_") && !CONNECTION_VARIABLES.contains(&name)) + &step_script(arguments)
 }
 
-fn unset(is_unwanted: impl Fn(&str) -> bool) -> String {
+/// Returns shell commands that unset each variable of this process that matches `should_unset`.
+fn unset_commands(should_unset: impl Fn(&str) -> bool) -> String {
     let names = std::env::vars_os().map(|(name, _)| name).filter_map(|name| OsString::into_string(name).ok());
     let is_identifier = |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
-    names.filter(|name| is_identifier(name) && is_unwanted(name)).map(|name| format!("unset {name}; ")).collect()
+    names.filter(|name| is_identifier(name) && should_unset(name)).map(|name| format!("unset {name}; ")).collect()
 }

@@ -1,11 +1,14 @@
-//! Slurm.
+//! Allocates hosts on Slurm.
 //!
-//! - This file: batch jobs, for login nodes and for sites that refuse interactive jobs.
-//! - [`srun`]: jobs and steps that are attached to this process.
-//! - [`commands`]: the clients' command lines. [`queue`]: their output.
+//! This module submits batch jobs with `sbatch`. Titan uses batch jobs when it reaches Slurm through a login node, or
+//! when the cluster rejects interactive jobs.
+//!
+//! - [`srun`]: runs interactive jobs and steps that are attached to this process.
+//! - [`commands`]: builds the command lines for Slurm's tools.
+//! - [`parser`]: parses their output.
 
 mod commands;
-mod queue;
+mod parser;
 mod srun;
 
 use titan_config::cluster::Host;
@@ -13,15 +16,15 @@ use titan_config::cluster::slurm::SlurmNode;
 use tokio::time::Instant;
 
 use super::AllocationTerms;
-use super::durable::{Job, JobState, Scheduler, Submitted};
-use super::placeholder::{connector, placeholder};
-use super::site::{Site, command_line};
-use crate::{LaunchError, Launching};
-use queue::Entry;
-pub(super) use srun::Srun;
+use super::durable::{ExternalScheduler, SchedulerJob, SchedulerJobState, SubmitOutcome};
+use super::placeholder::{connector_script, placeholder_script};
+use super::submit_host::{SubmitHost, shell_join};
+use crate::{LaunchContext, LaunchError};
+use parser::SqueueEntry;
+pub(super) use srun::SrunLauncher;
 
-/// The states in which a job has no processes and gets none.
-const ENDED: [&str; 10] = [
+/// The states in which a job has no processes and will not start any.
+const TERMINAL_STATES: [&str; 10] = [
     "BOOT_FAIL",
     "CANCELLED",
     "COMPLETED",
@@ -34,99 +37,120 @@ const ENDED: [&str; 10] = [
     "TIMEOUT",
 ];
 
-pub(super) struct Slurm {
-    host: String,
+pub(super) struct SlurmScheduler {
+    host_name: String,
     node: SlurmNode,
-    site: Site,
+    submit_host: SubmitHost,
 }
 
-impl Slurm {
-    pub(super) fn new(host: &Host, node: &SlurmNode, site: Site) -> Self {
-        Self { host: host.name.clone(), node: node.clone(), site }
+impl SlurmScheduler {
+    pub(super) fn new(host: &Host, node: &SlurmNode, submit_host: SubmitHost) -> Self {
+        Self { host_name: host.name.clone(), node: node.clone(), submit_host }
     }
 
-    /// Returns the name by which a later manager finds the job.
-    fn job_name(&self, launching: &Launching) -> String {
-        format!("titan-{}-{}", launching.batch, self.host)
+    /// Returns the name of this host's job, which lets a later manager find it.
+    fn job_name(&self, context: &LaunchContext) -> String {
+        format!("titan-{}-{}", context.batch_id, self.host_name)
     }
 
-    async fn squeue(&self, launching: &Launching, arguments: Vec<String>) -> Result<String, LaunchError> {
+    async fn squeue(&self, context: &LaunchContext, arguments: Vec<String>) -> Result<String, LaunchError> {
         let clusters = self.node.clusters().map(|clusters| format!("--clusters={clusters}"));
-        let output = self.site.run(launching, commands::client(arguments.into_iter().chain(clusters)), "").await?;
-        if output.is_success { Ok(output.stdout) } else { Err(queue::failure("squeue", &output.stderr)) }
+        let output =
+            self.submit_host.run(context, commands::client_script(arguments.into_iter().chain(clusters)), "").await?;
+        if output.is_success { Ok(output.stdout) } else { Err(parser::parse_error("squeue", &output.stderr)) }
     }
 
-    async fn list(&self, launching: &Launching, filter: String) -> Result<Vec<Entry>, LaunchError> {
-        let arguments = queue::arguments().into_iter().chain(["--me".to_owned(), filter]).collect();
-        Ok(queue::parse(&self.squeue(launching, arguments).await?))
+    async fn list_entries(&self, context: &LaunchContext, filter: String) -> Result<Vec<SqueueEntry>, LaunchError> {
+        let arguments = parser::squeue_arguments().into_iter().chain(["--me".to_owned(), filter]).collect();
+        Ok(parser::parse_squeue(&self.squeue(context, arguments).await?))
     }
 
-    async fn list_by_name(&self, launching: &Launching) -> Result<Vec<Entry>, LaunchError> {
-        self.list(launching, format!("--name={}", self.job_name(launching))).await
+    async fn list_host_entries(&self, context: &LaunchContext) -> Result<Vec<SqueueEntry>, LaunchError> {
+        self.list_entries(context, format!("--name={}", self.job_name(context))).await
     }
 
-    fn terms(&self, entry: &Entry) -> AllocationTerms {
+    fn allocation_terms(&self, entry: &SqueueEntry) -> AllocationTerms {
         AllocationTerms {
-            end: entry.time_left.and_then(|left| Instant::now().checked_add(left)),
-            time_limit: self.node.time.as_ref().map_or("the time limit of its partition", |(_, it)| it).to_owned(),
-            // Slurm rounds up to whole cores, which may have two CPUs each.
+            expires_at: entry.time_left.and_then(|time_left| Instant::now().checked_add(time_left)),
+            time_limit_label: self
+                .node
+                .time
+                .as_ref()
+                .map_or("the time limit of its partition", |(_, label)| label)
+                .to_owned(),
+            // Prefer the requested count, because Slurm rounds up to physical cores, which may have two CPUs each.
             cores: self.node.cores.or(entry.cores),
             memory_bytes: entry.memory_bytes,
             resources: entry.resources.clone(),
-            is_only: true,
+            is_sole_allocation: true,
         }
     }
 
-    fn job(&self, entry: &Entry, launching: &Launching) -> Job {
-        let Entry { id, state, node, .. } = entry;
+    fn job_from_entry(&self, entry: &SqueueEntry, context: &LaunchContext) -> SchedulerJob {
+        let SqueueEntry { id, state, node, .. } = entry;
         let state = match state.as_str() {
-            "RUNNING" | "SUSPENDED" | "STOPPED" | "SIGNALING" | "RESIZING" => JobState::Running(self.terms(entry)),
-            "COMPLETING" | "STAGE_OUT" => JobState::Ending(format!("Slurm is stopping job {id}")),
-            state if ENDED.contains(&state) => JobState::Ended(format!("Slurm job {id} has ended ({state})")),
-            _ => JobState::Pending(entry.pending_reason()),
+            "RUNNING" | "SUSPENDED" | "STOPPED" | "SIGNALING" | "RESIZING" => {
+                SchedulerJobState::Running(self.allocation_terms(entry))
+            }
+            "COMPLETING" | "STAGE_OUT" => SchedulerJobState::Stopping(format!("Slurm is stopping job {id}")),
+            state if TERMINAL_STATES.contains(&state) => {
+                SchedulerJobState::Ended(format!("Slurm job {id} has ended ({state})"))
+            }
+            _ => SchedulerJobState::Pending(entry.pending_reason()),
         };
-        let cluster = entry.cluster.as_ref().map(|cluster| format!("--clusters={cluster}"));
-        let scancel = ["scancel".to_owned(), "--quiet".to_owned()].into_iter().chain(cluster.clone());
-        let shell = ["/bin/sh".to_owned(), "-c".to_owned(), connector(&format!("{}-{id}", launching.token))];
-        // The step only relays, so it needs no resources of its own.
+        let cluster_arg = entry.cluster.as_ref().map(|cluster| format!("--clusters={cluster}"));
+        let scancel = ["scancel".to_owned(), "--quiet".to_owned()].into_iter().chain(cluster_arg.clone());
+        let connector_args =
+            ["/bin/sh".to_owned(), "-c".to_owned(), connector_script(&format!("{}-{id}", context.batch_token))];
+        // The step only relays the connection, so it needs no resources of its own.
         let srun =
             ["srun", "-u", "-N1", "-n1", "--overlap", "--mem=0", "--gres=none", "--cpu-bind=none", "--export=ALL"];
-        let srun =
-            srun.map(str::to_owned).into_iter().chain([format!("--jobid={id}")]).chain(cluster).chain(shell.clone());
-        // Sites that allow no `srun` on their login nodes usually let users log in to the nodes of their jobs.
-        let ssh = command_line(["ssh", "-T", "-o", "BatchMode=yes", "--", node, &command_line(shell)]);
-        Job {
+        let srun = srun
+            .map(str::to_owned)
+            .into_iter()
+            .chain([format!("--jobid={id}")])
+            .chain(cluster_arg)
+            .chain(connector_args.clone());
+        // Fall back to ssh: clusters that forbid `srun` on login nodes usually let users log in to the nodes of their
+        // jobs.
+        let ssh = shell_join(["ssh", "-T", "-o", "BatchMode=yes", "--", node, &shell_join(connector_args)]);
+        SchedulerJob {
             id: id.clone(),
-            cancel: (!matches!(state, JobState::Ended(_))).then(|| commands::client(scancel)),
-            connect: vec![commands::step_in_other_job(&srun.collect::<Vec<_>>()), format!("exec {ssh}")],
+            cancel_command: (!matches!(state, SchedulerJobState::Ended(_))).then(|| commands::client_script(scancel)),
+            connect_commands: vec![
+                commands::step_in_other_job_script(&srun.collect::<Vec<_>>()),
+                format!("exec {ssh}"),
+            ],
             state,
         }
     }
 }
 
-impl Scheduler for Slurm {
-    fn site(&self) -> &Site {
-        &self.site
+impl ExternalScheduler for SlurmScheduler {
+    fn submit_host(&self) -> &SubmitHost {
+        &self.submit_host
     }
 
-    async fn submit(&self, launching: &Launching) -> Result<Submitted, LaunchError> {
-        let sbatch = commands::new_job(&self.node.batch_command(&self.job_name(launching)));
-        let script = placeholder(&format!("{}-$SLURM_JOB_ID", launching.token), launching.lease);
-        let output = self.site.run(launching, sbatch, &script).await?;
+    async fn submit(&self, context: &LaunchContext) -> Result<SubmitOutcome, LaunchError> {
+        let sbatch = commands::new_job_script(&self.node.batch_command(&self.job_name(context)));
+        let script = placeholder_script(&format!("{}-$SLURM_JOB_ID", context.batch_token), context.lease);
+        let output = self.submit_host.run(context, sbatch, &script).await?;
         let ids = output.stdout.lines().map(|line| line.trim().split_once(';').unwrap_or((line.trim(), "")));
-        match ids.filter(|_| output.is_success).rfind(|(id, _)| queue::is_job_id(id)) {
+        match ids.filter(|_| output.is_success).rfind(|(id, _)| parser::is_job_id(id)) {
             Some((id, cluster)) => {
                 let cluster = Some(cluster.to_owned()).filter(|cluster| !cluster.is_empty());
-                Ok(Submitted::Accepted(self.job(&Entry { id: id.to_owned(), cluster, ..Entry::default() }, launching)))
+                Ok(SubmitOutcome::Accepted(
+                    self.job_from_entry(&SqueueEntry { id: id.to_owned(), cluster, ..SqueueEntry::default() }, context),
+                ))
             }
             None => {
-                let limit = queue::submit_limit(&output.stderr);
-                limit.map(Submitted::Deferred).ok_or_else(|| queue::failure("sbatch", &output.stderr))
+                let limit_reason = parser::submit_limit_reason(&output.stderr);
+                limit_reason.map(SubmitOutcome::Deferred).ok_or_else(|| parser::parse_error("sbatch", &output.stderr))
             }
         }
     }
 
-    async fn jobs(&self, launching: &Launching) -> Result<Vec<Job>, LaunchError> {
-        Ok(self.list_by_name(launching).await?.iter().map(|entry| self.job(entry, launching)).collect())
+    async fn list_jobs(&self, context: &LaunchContext) -> Result<Vec<SchedulerJob>, LaunchError> {
+        Ok(self.list_host_entries(context).await?.iter().map(|entry| self.job_from_entry(entry, context)).collect())
     }
 }

@@ -1,72 +1,101 @@
-//! Tasks whose files are put in their places before they are COMPLETED.
+//! Tests for committing a task's output files, which must happen before the task is COMPLETED.
 
 use super::*;
 
-fn committing() -> Event {
-    let first = JobSpec { commits: true, retries: 1, ..spec(1) };
-    Event::Submit(vec![first, JobSpec { after: after(0, false, false), ..spec(1) }])
+/// Returns a job whose only task commits its outputs, and a job that depends on it.
+fn producer_and_consumer() -> Vec<JobSpec> {
+    let producer = JobSpec { commits_outputs: true, retries: 1, ..test_job(Tasks(1)) };
+    let consumer = JobSpec { dependencies: vec![after_job(JOB_0)], ..test_job(Tasks(1)) };
+    vec![producer, consumer]
 }
 
-fn committed(problem: Option<&str>) -> Event {
-    Event::Committed { task: task(0), problem: problem.map(str::to_owned) }
+fn commit_succeeded() -> ManagerEvent {
+    ManagerEvent::Committed { task: task(0), error: None }
+}
+
+fn commit_failed(error: &str) -> ManagerEvent {
+    ManagerEvent::Committed { task: task(0), error: Some(error.to_owned()) }
 }
 
 #[test]
-fn a_task_is_completed_when_its_files_are_in_place_and_only_then_others_start() {
-    let mut cluster = Cluster::new();
-    cluster.join(1, 1).on(committing()).ends(1, 1, completed());
-    let Outcome::Completed(summary) = completed() else { panic!("{:?}", completed()) };
-    let kept = Kept { task: task(0), attempt: attempt(1), host: HostId(1), process: None, summary };
-    let kept = Record::Kept(kept);
-    let acknowledge = ToAgent::Acknowledge { attempt: attempt(1) };
-    let [Effect::Keep { .. }, Effect::Record(record), Effect::Commit { .. }, Effect::Send { message, .. }] =
-        &cluster.effects[..]
+fn task_completes_and_unblocks_dependents_only_after_commit() {
+    let mut harness = ManagerHarness::new();
+    harness.join(WORKER_1, SlotCount(1)).submit_all(producer_and_consumer()).complete(WORKER_1, attempt(1));
+    let result =
+        AcceptedResult { task: task(0), attempt: attempt(1), host: HOST_1, process: None, summary: RESULT_SUMMARY };
+    let [
+        ManagerEffect::AcceptResult { .. },
+        ManagerEffect::Record(record),
+        ManagerEffect::Commit { .. },
+        ManagerEffect::Send { message, .. },
+    ] = &harness.effects[..]
     else {
-        panic!("{:?}", cluster.effects);
+        panic!("{:?}", harness.effects);
     };
-    assert_eq!((record, message), (&kept, &acknowledge));
-    assert_eq!(cluster.manager.lifecycle(task(0)), Lifecycle::Running);
-    cluster.on(committed(None));
-    assert_eq!(cluster.manager.lifecycle(task(0)), Lifecycle::Completed);
-    assert_eq!(cluster.delivered().len(), 1);
-    assert_eq!(cluster.starts().len(), 1);
+    assert_eq!(*record, ManagerRecord::ResultAccepted(result));
+    assert_eq!(*message, ToAgent::Acknowledge { attempt: attempt(1) });
+    assert_eq!(harness.manager.lifecycle(task(0)), TaskLifecycle::Running);
+    harness.handle(commit_succeeded());
+    assert_eq!(harness.manager.lifecycle(task(0)), TaskLifecycle::Completed);
+    assert_eq!(harness.delivered_outcomes().len(), 1);
+    assert_eq!(harness.assignments().len(), 1);
 }
 
 #[test]
-fn what_cannot_be_put_in_its_place_fails_its_task_with_what_it_wrote_and_cancels_others() {
-    let mut cluster = Cluster::new();
-    cluster.join(1, 1).on(committing()).ends(1, 1, completed()).on(committed(Some("no room")));
-    let [first, second] = cluster.delivered()[..] else { panic!("{:?}", cluster.effects) };
-    assert_eq!((first.state, first.has_result, first.reason.as_deref()), (Lifecycle::Failed, true, Some("no room")));
-    assert_eq!(second.state, Lifecycle::Cancelled);
-    assert_eq!(cluster.verdict(), verdict(End::Done, 0, 1, 1));
+fn failed_commit_fails_task_keeps_result_and_cancels_dependents() {
+    let mut harness = ManagerHarness::new();
+    harness
+        .join(WORKER_1, SlotCount(1))
+        .submit_all(producer_and_consumer())
+        .complete(WORKER_1, attempt(1))
+        .handle(commit_failed("no room"));
+    let [producer, consumer] = harness.delivered_outcomes()[..] else { panic!("{:?}", harness.effects) };
+    assert_eq!((producer.state, producer.reason.as_deref()), (TaskLifecycle::Failed, Some("no room")));
+    assert!(producer.has_result);
+    assert_eq!(consumer.state, TaskLifecycle::Cancelled);
+    assert_eq!(harness.completion(), Some(BatchCompletion { failed: 1, cancelled: 1, ..DONE }));
 }
 
 #[test]
-fn neither_the_end_of_all_hosts_nor_a_cancel_is_the_end_before_files_are_in_place() {
-    let mut cluster = Cluster::new();
-    cluster.starting(1).join(1, 1).on(committing()).ends(1, 1, completed()).loses(1, false).down(1);
-    assert_eq!(cluster.verdict(), None);
-    cluster.on(Event::Cancel);
-    assert_eq!(cluster.verdict(), None);
-    cluster.on(committed(None));
-    assert_eq!(cluster.verdict(), verdict(End::Cancelled, 1, 0, 1));
+fn pending_commit_delays_finish_despite_host_loss_or_cancel() {
+    let mut harness = ManagerHarness::new();
+    harness
+        .launch_host(HOST_1)
+        .join(WORKER_1, SlotCount(1))
+        .submit_all(producer_and_consumer())
+        .complete(WORKER_1, attempt(1))
+        .disconnect(WORKER_1)
+        .mark_host_down(HOST_1);
+    assert_eq!(harness.completion(), None);
+    harness.handle(ManagerEvent::Cancel);
+    assert_eq!(harness.completion(), None);
+    harness.handle(commit_succeeded());
+    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 1, cancelled: 1, ..CANCELLED }));
 }
 
 #[test]
-fn nothing_is_waited_for_when_the_batch_is_abandoned() {
-    let mut cluster = Cluster::new();
-    cluster.join(1, 1).on(committing()).submit(1).ends(1, 1, completed()).on(Event::Abandon);
-    assert_eq!(cluster.verdict(), verdict(End::Cancelled, 0, 0, 3));
+fn abandoned_batch_does_not_wait_for_pending_commit() {
+    let mut harness = ManagerHarness::new();
+    harness
+        .join(WORKER_1, SlotCount(1))
+        .submit_all(producer_and_consumer())
+        .submit_tasks(1)
+        .complete(WORKER_1, attempt(1))
+        .handle(ManagerEvent::Abandon);
+    assert_eq!(harness.completion(), Some(BatchCompletion { cancelled: 3, ..CANCELLED }));
 }
 
 #[test]
-fn another_attempt_is_stopped_as_soon_as_one_has_run_well() {
-    let mut cluster = Cluster::new();
-    cluster.join(1, 1).on(committing()).later(30).join(2, 1);
-    assert_eq!(cluster.starts(), [(2, 2, 0)]);
-    cluster.ends(2, 2, completed());
-    assert!(cluster.sent(&ToAgent::Cancel { attempt: attempt(1) }), "{:?}", cluster.effects);
-    cluster.ends(1, 1, completed()).on(committed(None));
-    assert_eq!(cluster.manager.counts().completed, 1);
+fn success_cancels_duplicate_attempt_before_commit() {
+    let mut harness = ManagerHarness::new();
+    harness
+        .join(WORKER_1, SlotCount(1))
+        .submit_all(producer_and_consumer())
+        .advance(secs(30))
+        .join(WORKER_2, SlotCount(1));
+    assert_eq!(harness.assignments(), [assignment(WORKER_2, attempt(2), task(0))]);
+    harness.complete(WORKER_2, attempt(2));
+    assert!(harness.has_sent(&ToAgent::Cancel { attempt: attempt(1) }), "{:?}", harness.effects);
+    harness.complete(WORKER_1, attempt(1)).handle(commit_succeeded());
+    assert_eq!(harness.manager.counts().completed, 1);
 }

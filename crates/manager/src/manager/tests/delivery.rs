@@ -1,25 +1,39 @@
-//! Results that wait to be printed, or cannot be written.
+//! Tests for results that are waiting to be printed or cannot be written.
 
 use super::*;
 
 #[test]
-fn backpressure_recalls_queued_attempts_and_lets_earlier_tasks_run_again() {
-    let mut cluster = Cluster::new();
-    cluster.join(1, 1).submit(9).begins(1, 1).on(Event::Backpressure(Backpressure::All));
-    assert!(cluster.sent(&ToAgent::Recall { attempt: attempt(2) }));
-    assert_eq!(cluster.says(1, ToManager::Recalled { attempt: attempt(2) }).starts(), []);
-    assert_eq!(cluster.join(2, 4).starts(), []);
-    assert_eq!(cluster.on(Event::Backpressure(Backpressure::After(task(1)))).tasks_started(), [(0, 1)]);
-    assert_eq!(cluster.loses(1, true).tasks_started(), [(0, 0)]);
-    assert!(!cluster.on(Event::Backpressure(Backpressure::Off)).starts().is_empty());
+fn backpressure_recalls_queued_attempts_but_allows_earlier_tasks() {
+    let mut harness = ManagerHarness::new();
+    harness
+        .join(WORKER_1, SlotCount(1))
+        .submit_tasks(9)
+        .start(WORKER_1, attempt(1))
+        .handle(ManagerEvent::Backpressure(Backpressure::All));
+    assert!(harness.has_sent(&ToAgent::Recall { attempt: attempt(2) }));
+    assert_eq!(harness.confirm_recall(WORKER_1, attempt(2)).assignments(), []);
+    assert_eq!(harness.join(WORKER_2, SlotCount(4)).assignments(), []);
+    assert_eq!(harness.handle(ManagerEvent::Backpressure(Backpressure::After(task(1)))).assigned_tasks(), [task(1)]);
+    assert_eq!(harness.kill(WORKER_1).assigned_tasks(), [task(0)]);
+    assert!(!harness.handle(ManagerEvent::Backpressure(Backpressure::Off)).assignments().is_empty());
 }
 
 #[test]
-fn an_undelivered_result_records_no_end_and_starts_no_dependent() {
-    let mut cluster = Cluster::new();
-    let jobs = vec![JobSpec { commits: true, ..spec(1) }, JobSpec { after: after(0, false, true), ..spec(1) }];
-    cluster.join(1, 1).on(Event::Submit(jobs)).begins(1, 1).ends(1, 1, completed());
-    assert_eq!(cluster.on(Event::Undelivered { task: task(0) }).starts(), []);
-    assert!(!cluster.effects.iter().any(|effect| matches!(effect, Effect::Record(crate::Record::Ended { .. }))));
-    assert_eq!(cluster.verdict().map(|verdict| verdict.failed), Some(0));
+fn aborted_commit_neither_finishes_task_nor_starts_dependents() {
+    let mut harness = ManagerHarness::new();
+    let producer = JobSpec { commits_outputs: true, ..test_job(Tasks(1)) };
+    let consumer = JobSpec { dependencies: vec![after_any_outcome(JOB_0)], ..test_job(Tasks(1)) };
+    harness
+        .join(WORKER_1, SlotCount(1))
+        .submit_all(vec![producer, consumer])
+        .start(WORKER_1, attempt(1))
+        .complete(WORKER_1, attempt(1));
+    assert_eq!(harness.handle(ManagerEvent::CommitAborted { task: task(0) }).assignments(), []);
+    assert!(
+        !harness
+            .effects
+            .iter()
+            .any(|effect| matches!(effect, ManagerEffect::Record(ManagerRecord::TaskFinished { .. })))
+    );
+    assert_eq!(harness.completion().map(|completion| completion.failed), Some(0));
 }

@@ -1,155 +1,181 @@
-//! Jobs and tasks that wait for others.
+//! Tests for dependencies between jobs and between their tasks.
 
 use super::*;
 
-fn waiting(tasks: u32, after: Vec<Dependency>) -> Event {
-    Event::Submit(vec![JobSpec { after, retries: 0, ..spec(tasks) }])
+/// Returns a job without retries that has one dependency.
+fn dependent_job(tasks: Tasks, dependency: JobDependency) -> JobSpec {
+    JobSpec { dependencies: vec![dependency], ..job_without_retries(tasks) }
 }
 
 #[test]
-fn a_job_waits_for_all_of_another() {
-    let mut cluster = Cluster::new();
-    cluster.join(1, 4).submit(2).on(waiting(2, after(0, false, false)));
-    assert_eq!(cluster.tasks_started(), []);
-    cluster.ends(1, 1, completed());
-    assert_eq!(cluster.tasks_started(), []);
-    cluster.ends(1, 2, completed());
-    assert_eq!(cluster.tasks_started(), [(1, 0), (1, 1)]);
+fn job_dependency_waits_for_all_upstream_tasks() {
+    let mut harness = ManagerHarness::new();
+    harness.join(WORKER_1, SlotCount(4)).submit_tasks(2).submit(dependent_job(Tasks(2), after_job(JOB_0)));
+    assert_eq!(harness.assigned_tasks(), []);
+    harness.complete(WORKER_1, attempt(1));
+    assert_eq!(harness.assigned_tasks(), []);
+    harness.complete(WORKER_1, attempt(2));
+    assert_eq!(harness.assigned_tasks(), [task_in(JOB_1, 0), task_in(JOB_1, 1)]);
 }
 
 #[test]
-fn each_task_waits_for_its_own_only() {
-    let mut cluster = Cluster::new();
-    cluster.join(1, 3).submit(3).on(waiting(3, after(0, true, false))).ends(1, 2, completed());
-    assert_eq!(cluster.tasks_started(), [(1, 1)]);
-    cluster.ends(1, 1, completed());
-    assert_eq!(cluster.tasks_started(), [(1, 0)]);
+fn per_task_dependency_waits_only_for_matching_task() {
+    let mut harness = ManagerHarness::new();
+    harness
+        .join(WORKER_1, SlotCount(3))
+        .submit_tasks(3)
+        .submit(dependent_job(Tasks(3), after_matching_task(JOB_0)))
+        .complete(WORKER_1, attempt(2));
+    assert_eq!(harness.assigned_tasks(), [task_in(JOB_1, 1)]);
+    harness.complete(WORKER_1, attempt(1));
+    assert_eq!(harness.assigned_tasks(), [task_in(JOB_1, 0)]);
 }
 
 #[test]
-fn a_failure_cancels_what_waits_for_it_and_all_that_waits_for_that() {
-    let mut cluster = Cluster::new();
-    cluster.on(waiting(3, vec![])).on(waiting(3, after(0, true, false))).on(waiting(3, after(1, true, false)));
-    cluster.on(waiting(1, after(2, false, true))).on(waiting(1, after(2, false, false))).join(1, 3);
-    cluster.ends(1, 2, Outcome::failed("no"));
-    let cancelled: Vec<_> = cluster.delivered().iter().map(|end| (end.task.job.0, end.reason.clone())).collect();
-    let because = |job, reason: &str| (job, Some(reason.to_owned()));
-    let expected = [
-        because(0, "no"),
-        because(1, "task 2 of job FAILED"),
-        because(2, "task 2 of job CANCELLED"),
-        because(4, "task 2 of job CANCELLED"),
+fn failure_cancels_dependents_transitively() {
+    let mut harness = ManagerHarness::new();
+    harness
+        .submit(job_without_retries(Tasks(3)))
+        .submit(dependent_job(Tasks(3), after_matching_task(JOB_0)))
+        .submit(dependent_job(Tasks(3), after_matching_task(JOB_1)))
+        .submit(dependent_job(Tasks(1), after_any_outcome(JOB_2)))
+        .submit(dependent_job(Tasks(1), after_job(JOB_2)))
+        .join(WORKER_1, SlotCount(3));
+    harness.fail(WORKER_1, attempt(2), "no");
+    let reasons: Vec<_> =
+        harness.delivered_outcomes().iter().map(|outcome| (outcome.task.job, outcome.reason.as_deref())).collect();
+    let expected_reasons = [
+        (JOB_0, Some("no")),
+        (JOB_1, Some("task 2 of job FAILED")),
+        (JOB_2, Some("task 2 of job CANCELLED")),
+        (JobId(4), Some("task 2 of job CANCELLED")),
     ];
-    assert_eq!(cancelled, expected);
+    assert_eq!(reasons, expected_reasons);
     for number in [1, 3, 4, 5, 6, 7] {
-        cluster.ends(1, number, completed());
+        harness.complete(WORKER_1, attempt(number));
     }
-    assert_eq!(cluster.tasks_started(), [(3, 0)], "any end will do for it");
-    cluster.ends(1, 8, completed());
-    assert_eq!(cluster.verdict(), verdict(End::Done, 7, 1, 3));
+    assert_eq!(harness.assigned_tasks(), [task_in(JOB_3, 0)], "job 3 accepts any outcome of job 2");
+    harness.complete(WORKER_1, attempt(8));
+    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 7, failed: 1, cancelled: 3, ..DONE }));
 }
 
 #[test]
-fn a_job_that_may_grow_is_waited_for_until_it_is_closed() {
-    let mut cluster = Cluster::new();
-    cluster.on(Event::Submit(vec![JobSpec { closed: false, ..spec(1) }])).on(waiting(1, after(0, false, false)));
-    cluster.join(1, 1).ends(1, 1, completed());
-    assert_eq!(cluster.tasks_started(), []);
-    cluster.on(Event::Grow { job: JobId(0), tasks: 1 }).ends(1, 2, completed());
-    assert_eq!(cluster.tasks_started(), []);
-    cluster.on(Event::Close { job: JobId(0) });
-    assert_eq!(cluster.tasks_started(), [(1, 0)]);
+fn dependency_on_open_job_waits_until_job_closes() {
+    let mut harness = ManagerHarness::new();
+    harness.submit(open_job(Tasks(1))).submit(dependent_job(Tasks(1), after_job(JOB_0)));
+    harness.join(WORKER_1, SlotCount(1)).complete(WORKER_1, attempt(1));
+    assert_eq!(harness.assigned_tasks(), []);
+    harness.handle(ManagerEvent::Grow { job: JOB_0, new_tasks: 1 }).complete(WORKER_1, attempt(2));
+    assert_eq!(harness.assigned_tasks(), []);
+    harness.handle(ManagerEvent::Close { job: JOB_0 });
+    assert_eq!(harness.assigned_tasks(), [task_in(JOB_1, 0)]);
 }
 
 #[test]
-fn a_growing_job_waits_task_by_task() {
-    let mut cluster = Cluster::new();
-    cluster.submit(2).on(Event::Submit(vec![JobSpec { closed: false, after: after(0, true, false), ..spec(0) }]));
-    cluster.join(1, 2).ends(1, 1, completed()).on(Event::Grow { job: JobId(1), tasks: 3 });
-    assert_eq!(cluster.tasks_started(), [(1, 0)]);
-    assert_eq!(cluster.delivered()[0].reason.as_deref(), Some("job has no task 3"));
-    cluster.ends(1, 2, completed());
-    assert_eq!(cluster.tasks_started(), [(1, 1)]);
+fn per_task_dependency_applies_to_tasks_added_later() {
+    let mut harness = ManagerHarness::new();
+    harness.submit_tasks(2).submit(JobSpec {
+        is_closed: false,
+        dependencies: vec![after_matching_task(JOB_0)],
+        ..test_job(Tasks(0))
+    });
+    harness
+        .join(WORKER_1, SlotCount(2))
+        .complete(WORKER_1, attempt(1))
+        .handle(ManagerEvent::Grow { job: JOB_1, new_tasks: 3 });
+    assert_eq!(harness.assigned_tasks(), [task_in(JOB_1, 0)]);
+    assert_eq!(harness.delivered_outcomes()[0].reason.as_deref(), Some("job has no task 3"));
+    harness.complete(WORKER_1, attempt(2));
+    assert_eq!(harness.assigned_tasks(), [task_in(JOB_1, 1)]);
 }
 
 #[test]
-fn a_job_after_one_that_is_over_starts_at_once_or_never() {
-    let mut cluster = Cluster::new();
-    cluster.join(1, 1).on(Event::Submit(vec![JobSpec { closed: false, ..spec(0) }]));
-    cluster.on(waiting(1, vec![])).ends(1, 1, Outcome::failed("no"));
-    cluster.on(waiting(2, after(1, false, false)));
-    assert_eq!(cluster.delivered().len(), 2);
-    cluster.on(waiting(1, after(1, false, true)));
-    assert_eq!(cluster.tasks_started(), [(3, 0)]);
+fn dependency_on_finished_job_resolves_immediately() {
+    let mut harness = ManagerHarness::new();
+    harness.join(WORKER_1, SlotCount(1)).submit(open_job(Tasks(0)));
+    harness.submit(job_without_retries(Tasks(1))).fail(WORKER_1, attempt(1), "no");
+    harness.submit(dependent_job(Tasks(2), after_job(JOB_1)));
+    assert_eq!(harness.delivered_outcomes().len(), 2);
+    harness.submit(dependent_job(Tasks(1), after_any_outcome(JOB_1)));
+    assert_eq!(harness.assigned_tasks(), [task_in(JOB_3, 0)]);
 }
 
 #[test]
-fn a_million_tasks_that_wait_for_a_million_others_go_one_by_one() {
-    let mut cluster = Cluster::new();
-    for event in [Event::Submit(vec![spec(1_000_000)]), waiting(1_000_000, after(0, true, false))] {
-        cluster.manager.handle(cluster.now, event, &mut cluster.effects);
+fn per_task_dependency_scales_to_million_tasks() {
+    let mut harness = ManagerHarness::new();
+    for job in [test_job(Tasks(1_000_000)), dependent_job(Tasks(1_000_000), after_matching_task(JOB_0))] {
+        harness.handle_unchecked(ManagerEvent::Submit(vec![job]));
     }
-    let join = joins(1, 1, capacity(4), false, vec![]);
-    cluster.manager.handle(cluster.now, join, &mut cluster.effects);
-    let message = ToManager::Finished { attempt: attempt(1), outcome: completed(), process: None };
-    let mut effects = Vec::new();
-    cluster.manager.handle(cluster.now, Event::Message { worker: WorkerId(1), message }, &mut effects);
-    assert_eq!(cluster.manager.queue.len(), 1_000_000 - 8);
+    harness.handle_unchecked(WorkerBuilder::new(WORKER_1, SlotCount(4)).into_event());
+    let message = ToManager::Finished { attempt: attempt(1), outcome: success(), process: None };
+    harness.handle_unchecked(ManagerEvent::Message { worker: WORKER_1, message });
+    // One dependent task has replaced the finished one. The worker holds four tasks in its slots and four in its queue.
+    assert_eq!(harness.manager.queue.len(), 1_000_000 - 8);
 }
 
 #[test]
-fn what_waits_for_each_waits_for_a_group() {
-    let mut cluster = Cluster::new();
-    cluster.on(Event::Submit(vec![JobSpec { group: 2, ..spec(4) }])).on(waiting(2, after(0, true, false))).join(1, 4);
-    cluster.ends(1, 1, completed());
-    assert_eq!(cluster.starts().len(), 0, "half of the first group is still under way");
-    cluster.ends(1, 2, completed());
-    assert_eq!(cluster.tasks_started(), [(1, 0)], "the first group is over");
+fn per_task_dependency_waits_for_entire_group() {
+    let mut harness = ManagerHarness::new();
+    harness
+        .submit(JobSpec { group_size: 2, ..test_job(Tasks(4)) })
+        .submit(dependent_job(Tasks(2), after_matching_task(JOB_0)))
+        .join(WORKER_1, SlotCount(4));
+    harness.complete(WORKER_1, attempt(1));
+    assert_eq!(harness.assignments(), [], "the second task of the first group has not finished");
+    harness.complete(WORKER_1, attempt(2));
+    assert_eq!(harness.assigned_tasks(), [task_in(JOB_1, 0)], "the first group has finished");
 }
 
 #[test]
-fn why_tasks_wait_can_be_told() {
-    let mut cluster = Cluster::new();
-    let named = |name: &str, after| Event::Submit(vec![JobSpec { name: name.into(), after, ..spec(2) }]);
-    cluster.on(named("first", vec![])).on(named("second", after(0, false, false)));
-    assert_eq!(cluster.manager.waits(), ["second is waiting for first", "no host is up; waiting for one to connect"]);
-    cluster.on(named("third", after(0, true, false))).join(1, 4);
+fn wait_reasons_name_unmet_dependencies() {
+    let mut harness = ManagerHarness::new();
+    let named_job = |name: &str, dependencies| JobSpec { name: name.into(), dependencies, ..test_job(Tasks(2)) };
+    harness.submit(named_job("first", vec![])).submit(named_job("second", vec![after_job(JOB_0)]));
     assert_eq!(
-        cluster.manager.waits(),
+        harness.manager.wait_reasons(),
+        ["second is waiting for first", "no host is up; waiting for one to connect"]
+    );
+    harness.submit(named_job("third", vec![after_matching_task(JOB_0)])).join(WORKER_1, SlotCount(4));
+    assert_eq!(
+        harness.manager.wait_reasons(),
         ["second is waiting for first", "third is waiting for the corresponding tasks of first"]
     );
-    cluster.ends(1, 1, completed()).ends(1, 2, completed());
-    assert_eq!(cluster.manager.waits(), [] as [&str; 0]);
+    harness.complete(WORKER_1, attempt(1)).complete(WORKER_1, attempt(2));
+    assert_eq!(harness.manager.wait_reasons(), [] as [&str; 0]);
 }
 
 #[test]
-fn however_many_jobs_there_are_no_event_looks_at_more_than_a_few() {
-    let mut cluster = Cluster::new();
-    let chain = |number: u32| {
-        let after = if number.is_multiple_of(3) { vec![] } else { after(number - 1, false, false) };
-        JobSpec { after, ..spec(1) }
+fn work_per_event_is_independent_of_job_count() {
+    let mut harness = ManagerHarness::new();
+    // The jobs form chains of three.
+    let chained_job = |index: u32| {
+        let dependencies = if index.is_multiple_of(3) { vec![] } else { vec![after_job(JobId(index - 1))] };
+        JobSpec { dependencies, ..test_job(Tasks(1)) }
     };
-    let submit = Event::Submit((0..3_000).map(chain).collect());
-    cluster.manager.handle(cluster.now, submit, &mut cluster.effects);
-    cluster.join(1, 2);
-    let mut next = 1;
-    while cluster.verdict().is_none() {
-        assert!(cluster.manager.queue.heads().count() <= 1, "what is alike is looked at once");
-        assert!(cluster.manager.jobs.pop_ended().is_none());
-        let message = ToManager::Finished { attempt: attempt(next), outcome: completed(), process: None };
-        cluster.effects.clear();
-        cluster.manager.handle(cluster.now, Event::Message { worker: WorkerId(1), message }, &mut cluster.effects);
-        next += 1;
+    harness.handle_unchecked(ManagerEvent::Submit((0..3_000).map(chained_job).collect()));
+    harness.join(WORKER_1, SlotCount(2));
+    let mut attempt_count = 0;
+    while harness.completion().is_none() {
+        assert!(harness.manager.queue.heads().count() <= 1, "jobs with the same requirements share one queue head");
+        assert!(harness.manager.jobs.pop_finish_event().is_none());
+        attempt_count += 1;
+        let message = ToManager::Finished { attempt: attempt(attempt_count), outcome: success(), process: None };
+        harness.effects.clear();
+        harness.handle_unchecked(ManagerEvent::Message { worker: WORKER_1, message });
     }
-    assert_eq!((cluster.verdict(), next), (verdict(End::Done, 3_000, 0, 0), 3_001));
+    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 3_000, ..DONE }));
+    assert_eq!(attempt_count, 3_000);
 }
 
 #[test]
-fn what_waits_for_any_end_of_one_job_still_waits_for_a_good_end_of_another() {
-    let mut cluster = Cluster::new();
-    let second = JobSpec { after: after(0, false, false), ..spec(2) };
-    let both = [after(0, false, true), after(1, false, false)].concat();
-    let specs = vec![JobSpec { retries: 0, ..spec(1) }, second, JobSpec { after: both, ..spec(2) }];
-    cluster.on(Event::Submit(specs)).join(1, 1).ends(1, 1, Outcome::failed("no"));
-    assert_eq!((cluster.starts(), cluster.verdict()), (vec![], verdict(End::Done, 0, 1, 4)));
+fn failure_tolerant_dependency_does_not_override_strict_one() {
+    let mut harness = ManagerHarness::new();
+    let jobs = vec![
+        job_without_retries(Tasks(1)),
+        JobSpec { dependencies: vec![after_job(JOB_0)], ..test_job(Tasks(2)) },
+        JobSpec { dependencies: vec![after_any_outcome(JOB_0), after_job(JOB_1)], ..test_job(Tasks(2)) },
+    ];
+    harness.submit_all(jobs).join(WORKER_1, SlotCount(1)).fail(WORKER_1, attempt(1), "no");
+    assert_eq!(harness.assignments(), []);
+    assert_eq!(harness.completion(), Some(BatchCompletion { failed: 1, cancelled: 4, ..DONE }));
 }

@@ -1,62 +1,78 @@
-//! Draining hosts.
+//! Tests for draining hosts.
 
-use super::services::{needing, service};
+use super::services::{Port, Replicas, client_job, service};
 use super::*;
-use crate::event::Serves;
+use crate::event::ServiceSpec;
 
-fn hosts(numbers: &[u32]) -> SortedSet<HostId> {
-    numbers.iter().copied().map(HostId).collect()
-}
-
-impl Cluster {
-    fn drains(&mut self, numbers: &[u32]) -> &mut Self {
-        self.on(Event::Drain { hosts: hosts(numbers) })
+impl ManagerHarness {
+    /// Replaces the set of draining hosts.
+    fn set_draining(&mut self, hosts: &[HostId]) -> &mut Self {
+        self.handle(ManagerEvent::Drain { hosts: hosts.iter().copied().collect() })
     }
 }
 
 #[test]
-fn a_draining_host_finishes_what_runs_and_the_rest_waits() {
-    let mut cluster = Cluster::new();
-    cluster.join(1, 1).submit(4).begins(1, 1).drains(&[1, 2]);
-    assert!(cluster.sent(&ToAgent::Recall { attempt: attempt(2) }));
-    assert_eq!(cluster.manager.draining_attempts(), 2);
-    assert_eq!(cluster.says(1, ToManager::Recalled { attempt: attempt(2) }).starts(), []);
-    assert_eq!(cluster.ends(1, 1, completed()).starts(), []);
-    assert_eq!(cluster.join(2, 1).starts(), [], "it joined after the drain started");
-    cluster.later_hearing(&[1, 2], 1_200);
-    assert_eq!((cluster.manager.draining_attempts(), cluster.manager.shutdown.verdict()), (0, None));
-    assert_eq!(cluster.manager.waits(), ["every host is being drained"]);
-    assert!(!cluster.drains(&[]).starts().is_empty());
+fn draining_host_finishes_running_attempts_and_gets_no_more() {
+    let mut harness = ManagerHarness::new();
+    harness.join(WORKER_1, SlotCount(1)).submit_tasks(4).start(WORKER_1, attempt(1)).set_draining(&[HOST_1, HOST_2]);
+    assert!(harness.has_sent(&ToAgent::Recall { attempt: attempt(2) }));
+    assert_eq!(harness.manager.draining_attempt_count(), 2);
+    assert_eq!(harness.confirm_recall(WORKER_1, attempt(2)).assignments(), []);
+    assert_eq!(harness.complete(WORKER_1, attempt(1)).assignments(), []);
+    assert_eq!(
+        harness.join(WORKER_2, SlotCount(1)).assignments(),
+        [],
+        "the drain also applies to a host that joins later"
+    );
+    harness.advance_with_heartbeats(&[WORKER_1, WORKER_2], secs(1_200));
+    assert_eq!(harness.manager.draining_attempt_count(), 0);
+    assert_eq!(harness.manager.shutdown.completion(), None);
+    assert_eq!(harness.manager.wait_reasons(), ["every host is being drained"]);
+    assert!(!harness.set_draining(&[]).assignments().is_empty());
 }
 
 #[test]
-fn attempts_on_a_silent_draining_host_are_not_counted() {
-    let mut cluster = Cluster::new();
-    cluster.join(1, 1).submit(1).begins(1, 1).drains(&[1]).later(30);
-    assert_eq!(cluster.manager.draining_attempts(), 0);
+fn draining_attempt_count_excludes_unresponsive_hosts() {
+    let mut harness = ManagerHarness::new();
+    harness
+        .join(WORKER_1, SlotCount(1))
+        .submit_tasks(1)
+        .start(WORKER_1, attempt(1))
+        .set_draining(&[HOST_1])
+        .advance(secs(30));
+    assert_eq!(harness.manager.draining_attempt_count(), 0);
 }
 
 #[test]
-fn a_replica_moves_after_its_users_have_finished_and_does_not_fail() {
-    let mut cluster = Cluster::new();
-    let db = JobSpec { retries: 0, ..service("db", 1, 1, vec![]) };
-    cluster.join(1, 1).submit_all(vec![db, needing(2, 0)]).ready(1, 1, 1).begins(1, 2).drains(&[1]);
-    assert!(!cluster.retires(1));
-    cluster.join(2, 1).says(1, ToManager::Recalled { attempt: attempt(3) });
-    assert_eq!(cluster.starts(), [], "the task would lose its service");
-    assert!(cluster.ends(1, 2, completed()).retires(1));
-    assert_eq!(cluster.ends(1, 1, Outcome::failed("exit 143")).starts(), [(2, 4, 0)]);
-    assert_eq!(cluster.manager.draining_attempts(), 0);
-    assert_eq!(cluster.ready(2, 4, 2).tasks_started(), [(1, 1)]);
-    assert_eq!(cluster.manager.counts().failed, 0);
+fn drained_replica_moves_without_failing_after_clients_finish() {
+    let mut harness = ManagerHarness::new();
+    let db = JobSpec { retries: 0, ..service("db", Replicas(1)) };
+    harness
+        .join(WORKER_1, SlotCount(1))
+        .submit_all(vec![db, client_job(Tasks(2), JOB_0)])
+        .mark_ready(WORKER_1, attempt(1), Port(1))
+        .start(WORKER_1, attempt(2))
+        .set_draining(&[HOST_1]);
+    assert!(!harness.has_sent_retire(attempt(1)));
+    harness.join(WORKER_2, SlotCount(1)).confirm_recall(WORKER_1, attempt(3));
+    assert_eq!(harness.assignments(), [], "no client task starts while its service is about to move");
+    assert!(harness.complete(WORKER_1, attempt(2)).has_sent_retire(attempt(1)));
+    harness.fail(WORKER_1, attempt(1), "exit 143");
+    assert_eq!(harness.assignments(), [assignment(WORKER_2, attempt(4), task(0))]);
+    assert_eq!(harness.manager.draining_attempt_count(), 0);
+    assert_eq!(harness.mark_ready(WORKER_2, attempt(4), Port(2)).assigned_tasks(), [task_in(JOB_1, 1)]);
+    assert_eq!(harness.manager.counts().failed, 0);
 }
 
 #[test]
-fn a_stateful_replica_is_named_and_never_moved() {
-    let serves = Serves { enough: 1, is_stateful: true, ..Serves::default() };
-    let mut cluster = Cluster::new();
-    cluster.join(1, 1).submit_all(vec![JobSpec { service: Some(serves), ..service("db", 1, 1, vec![]) }]).join(2, 1);
-    assert_eq!(cluster.manager.stateful_service_on(&hosts(&[1, 2])), Some("db"));
-    assert_eq!(cluster.manager.stateful_service_on(&hosts(&[2])), None);
-    assert!(!cluster.ready(1, 1, 1).drains(&[1]).retires(1));
+fn stateful_replica_is_reported_and_never_moved() {
+    let stateful = ServiceSpec { min_ready: 1, is_stateful: true, ..ServiceSpec::default() };
+    let mut harness = ManagerHarness::new();
+    harness
+        .join(WORKER_1, SlotCount(1))
+        .submit(JobSpec { service: Some(stateful), ..service("db", Replicas(1)) })
+        .join(WORKER_2, SlotCount(1));
+    assert_eq!(harness.manager.stateful_service_on(&[HOST_1, HOST_2].into()), Some("db"));
+    assert_eq!(harness.manager.stateful_service_on(&[HOST_2].into()), None);
+    assert!(!harness.mark_ready(WORKER_1, attempt(1), Port(1)).set_draining(&[HOST_1]).has_sent_retire(attempt(1)));
 }

@@ -1,226 +1,282 @@
-//! Workers that join, fall silent and are lost; hosts that go.
+//! Tests for workers that join, become unresponsive or are lost, and for hosts that go down.
 
 use super::*;
 
 #[test]
-fn a_lost_worker_gives_its_tasks_back() {
-    let mut cluster = Cluster::new();
-    cluster.submit(4).join(1, 2).loses(1, false);
-    assert!(cluster.reported(&Report::Lost { host: HostId(1), given_back: 3 }));
-    assert_eq!(cluster.verdict(), None, "its host is started afresh");
-    cluster.join(2, 4);
-    assert_eq!(cluster.starts().len(), 4);
+fn tasks_of_lost_worker_are_requeued() {
+    let mut harness = ManagerHarness::new();
+    harness.submit_tasks(4).join(WORKER_1, SlotCount(2)).disconnect(WORKER_1);
+    assert!(harness.has_reported(&ManagerReport::WorkerLost { host: HOST_1, requeued_count: 3 }));
+    assert_eq!(harness.completion(), None, "the host's agent is being relaunched");
+    harness.join(WORKER_2, SlotCount(4));
+    assert_eq!(harness.assignments().len(), 4);
 }
 
 #[test]
-fn what_a_silent_worker_runs_is_tried_elsewhere_the_first_completion_wins_and_a_late_one_is_dropped() {
-    let mut cluster = Cluster::new();
-    cluster.submit(1).on(Event::Submit(vec![JobSpec { closed: false, ..spec(0) }])).join(1, 1).begins(1, 1);
-    cluster.join(2, 1).later(15).hears(2).later(15);
-    assert_eq!(cluster.starts(), [(2, 2, 0)]);
-    cluster.ends(1, 1, completed());
-    assert!(cluster.sent(&ToAgent::Cancel { attempt: attempt(2) }));
-    cluster.ends(2, 2, completed());
-    assert!(cluster.effects.contains(&Effect::Discard { attempt: attempt(2) }));
-    assert!(cluster.sent(&ToAgent::Acknowledge { attempt: attempt(2) }));
-    assert_eq!(cluster.manager.counts().completed, 1);
+fn unresponsive_worker_task_is_duplicated_and_first_completion_wins() {
+    let mut harness = ManagerHarness::new();
+    // The open job keeps the batch running, so that the manager still handles the late completion.
+    harness.submit_tasks(1).submit(open_job(Tasks(0))).join(WORKER_1, SlotCount(1)).start(WORKER_1, attempt(1));
+    harness.join(WORKER_2, SlotCount(1)).advance(secs(15)).heartbeat(WORKER_2).advance(secs(15));
+    assert_eq!(harness.assignments(), [assignment(WORKER_2, attempt(2), task(0))]);
+    harness.complete(WORKER_1, attempt(1));
+    assert!(harness.has_sent(&ToAgent::Cancel { attempt: attempt(2) }));
+    harness.complete(WORKER_2, attempt(2));
+    assert!(harness.effects.contains(&ManagerEffect::DiscardResult { attempt: attempt(2) }));
+    assert!(harness.has_sent(&ToAgent::Acknowledge { attempt: attempt(2) }));
+    assert_eq!(harness.manager.counts().completed, 1);
 }
 
 #[test]
-fn a_worker_that_speaks_again_keeps_its_task() {
-    let mut cluster = Cluster::new();
-    cluster.submit(1).join(1, 1).later(30);
-    assert_eq!(cluster.manager.workers().next().unwrap().health, Health::Unhealthy);
-    cluster.hears(1);
-    assert_eq!(cluster.manager.workers().next().unwrap().health, Health::Healthy);
-    cluster.join(2, 1);
-    assert_eq!(cluster.starts(), [], "the healthy worker has it");
+fn recovered_worker_keeps_its_task() {
+    let mut harness = ManagerHarness::new();
+    harness.submit_tasks(1).join(WORKER_1, SlotCount(1)).advance(secs(30));
+    assert_eq!(harness.manager.workers().next().unwrap().health, WorkerHealth::Unhealthy);
+    harness.heartbeat(WORKER_1);
+    assert_eq!(harness.manager.workers().next().unwrap().health, WorkerHealth::Healthy);
+    harness.join(WORKER_2, SlotCount(1));
+    assert_eq!(harness.assignments(), [], "the recovered worker still has the task");
 }
 
 #[test]
-fn the_managers_own_sleep_is_no_silence_of_the_workers() {
-    let mut cluster = Cluster::new();
-    cluster.submit(1).join(1, 1).later(5);
-    cluster.now = cluster.now + Duration::from_secs(3_600);
-    cluster.on(Event::Tick);
-    assert_eq!(cluster.manager.workers().next().unwrap().health, Health::Healthy);
-    cluster.later(30);
-    assert_eq!(cluster.manager.workers().next().unwrap().health, Health::Unhealthy);
+fn manager_suspension_does_not_mark_workers_unhealthy() {
+    let mut harness = ManagerHarness::new();
+    harness.submit_tasks(1).join(WORKER_1, SlotCount(1)).advance(secs(5));
+    harness.advance_without_ticks(secs(3_600));
+    harness.handle(ManagerEvent::Tick);
+    assert_eq!(harness.manager.workers().next().unwrap().health, WorkerHealth::Healthy);
+    harness.advance(secs(30));
+    assert_eq!(harness.manager.workers().next().unwrap().health, WorkerHealth::Unhealthy);
 }
 
 #[test]
-fn the_fifth_loss_of_a_running_task_fails_it_and_losses_before_it_began_do_not_count() {
-    let after_losses = |times, begins| {
-        let mut cluster = Cluster::new();
-        cluster.submit(1);
-        for number in 1..=times {
-            cluster.join(number, 1);
-            if begins {
-                cluster.begins(number, number);
+fn crash_limit_counts_only_losses_of_running_attempts() {
+    // Loses the task's worker `loss_count` times, each time while the task is in the given state.
+    let completion_after_losses = |loss_count, state| {
+        let mut harness = ManagerHarness::new();
+        harness.submit_tasks(1);
+        for number in 1..=loss_count {
+            let worker = WorkerId(number);
+            harness.join(worker, SlotCount(1));
+            if state == TaskLifecycle::Running {
+                harness.start(worker, attempt(number));
             }
-            cluster.loses(number, false);
+            harness.disconnect(worker);
         }
-        cluster.verdict()
+        harness.completion()
     };
-    assert_eq!((after_losses(4, true), after_losses(5, true)), (None, verdict(End::Done, 0, 1, 0)));
-    assert_eq!(after_losses(9, false), None);
+    // The default crash limit is 5.
+    assert_eq!(completion_after_losses(4, TaskLifecycle::Running), None);
+    assert_eq!(completion_after_losses(5, TaskLifecycle::Running), Some(BatchCompletion { failed: 1, ..DONE }));
+    assert_eq!(completion_after_losses(9, TaskLifecycle::Scheduled), None);
 }
 
 #[test]
-fn a_task_that_crashes_its_agent_does_not_fail_the_task_beside_it() {
-    let mut cluster = Cluster::new();
-    cluster.submit(2);
-    for worker in 1..=4 {
-        cluster.join(worker, 2).begins(worker, 2 * worker - 1).begins(worker, 2 * worker).loses(worker, true);
+fn crashing_task_does_not_fail_other_task_on_same_worker() {
+    let mut harness = ManagerHarness::new();
+    harness.submit_tasks(2);
+    // Both tasks are lost together four times, which is one less than the crash limit.
+    for n in 1..=4 {
+        let worker = WorkerId(n);
+        harness.join(worker, SlotCount(2)).start(worker, attempt(2 * n - 1)).start(worker, attempt(2 * n)).kill(worker);
     }
-    assert_eq!(cluster.join(5, 2).tasks_started(), [(0, 0)]);
-    cluster.begins(5, 9).loses(5, true).join(6, 2).begins(6, 10).ends(6, 10, completed());
-    assert_eq!(cluster.verdict(), verdict(End::Done, 1, 1, 0));
+    // The manager now runs them separately.
+    let crashing_worker = WorkerId(5);
+    assert_eq!(harness.join(crashing_worker, SlotCount(2)).assigned_tasks(), [task(0)]);
+    harness.start(crashing_worker, attempt(9)).kill(crashing_worker);
+    let healthy_worker = WorkerId(6);
+    harness.join(healthy_worker, SlotCount(2)).start(healthy_worker, attempt(10)).complete(healthy_worker, attempt(10));
+    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 1, failed: 1, ..DONE }));
 }
 
 #[test]
-fn nothing_starts_before_min_workers_are_there() {
-    let mut cluster = Cluster::with(Config { min_workers: 2, ..config() });
-    cluster.starting(1).starting(2).submit(2).join(1, 1);
-    assert_eq!(cluster.starts(), []);
-    cluster.join(2, 1);
-    assert_eq!(cluster.starts().len(), 2);
-    cluster.down(2);
-    assert_eq!(cluster.verdict(), None, "later losses don't count");
+fn no_task_starts_before_min_workers_join() {
+    let mut harness = ManagerHarness::with_config(ManagerConfig { min_workers: 2, ..test_config() });
+    harness.launch_host(HOST_1).launch_host(HOST_2).submit_tasks(2).join(WORKER_1, SlotCount(1));
+    assert_eq!(harness.assignments(), []);
+    harness.join(WORKER_2, SlotCount(1));
+    assert_eq!(harness.assignments().len(), 2);
+    harness.mark_host_down(HOST_2);
+    assert_eq!(harness.completion(), None, "min_workers applies only to the start of the batch");
 }
 
 #[test]
-fn too_few_hosts_for_min_workers_end_the_batch() {
-    let mut cluster = Cluster::with(Config { min_workers: 2, ..config() });
-    cluster.starting(1).starting(2).submit(2).join(1, 1).down(2);
-    assert_eq!(cluster.verdict(), verdict(End::NoWorkers, 0, 0, 2));
+fn batch_finishes_when_min_workers_cannot_be_reached() {
+    let mut harness = ManagerHarness::with_config(ManagerConfig { min_workers: 2, ..test_config() });
+    harness.launch_host(HOST_1).launch_host(HOST_2).submit_tasks(2).join(WORKER_1, SlotCount(1)).mark_host_down(HOST_2);
+    assert_eq!(harness.completion(), Some(BatchCompletion { cancelled: 2, ..NO_WORKERS }));
 }
 
 #[test]
-fn the_last_host_that_goes_down_ends_the_batch_and_forgets_no_task() {
-    let mut cluster = Cluster::new();
-    cluster.submit(3).join(1, 1).ends(1, 1, completed()).down(1);
-    assert_eq!(cluster.verdict(), verdict(End::NoWorkers, 1, 0, 2));
+fn losing_last_host_cancels_remaining_tasks() {
+    let mut harness = ManagerHarness::new();
+    harness.submit_tasks(3).join(WORKER_1, SlotCount(1)).complete(WORKER_1, attempt(1)).mark_host_down(HOST_1);
+    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 1, cancelled: 2, ..NO_WORKERS }));
 }
 
 #[test]
-fn a_worker_too_small_for_the_tasks_is_named_and_not_used() {
-    let mut cluster = Cluster::new();
-    cluster.on(Event::Submit(vec![JobSpec { slot_memory_bytes: 2 << 30, ..spec(1) }]));
-    cluster.starting(2).join(1, 1);
+fn worker_with_insufficient_memory_is_reported_and_unused() {
+    let mut harness = ManagerHarness::new();
+    harness.submit(JobSpec { slot_memory_bytes: 2 << 30, ..test_job(Tasks(1)) });
+    harness.launch_host(HOST_2).join(WORKER_1, SlotCount(1));
     let slot_bytes = 1 << 30;
-    let task_bytes = 2 << 30;
-    assert!(cluster.reported(&Report::TooSmall { host: HostId(1), slot_bytes, task_bytes }));
-    assert_eq!(cluster.starts(), []);
-    cluster.down(2);
-    assert_eq!(cluster.verdict().map(|verdict| verdict.end), Some(End::NoWorkers));
+    let required_bytes = 2 << 30;
+    assert!(harness.has_reported(&ManagerReport::InsufficientMemory { host: HOST_1, slot_bytes, required_bytes }));
+    assert_eq!(harness.assignments(), []);
+    harness.mark_host_down(HOST_2);
+    assert_eq!(harness.completion().map(|completion| completion.reason), Some(FinishReason::NoWorkers));
 }
 
 #[test]
-fn tasks_too_large_for_every_worker_do_not_wait_for_ever() {
-    let mut cluster = Cluster::new();
-    cluster.submit(1).on(Event::Submit(vec![JobSpec { slot_memory_bytes: 2 << 30, ..spec(2) }])).join(1, 1);
-    assert_eq!(cluster.verdict(), None, "the small one runs");
-    cluster.ends(1, 1, completed());
-    assert_eq!(cluster.verdict(), verdict(End::NoWorkers, 1, 0, 2));
+fn tasks_too_large_for_every_worker_are_cancelled() {
+    let mut harness = ManagerHarness::new();
+    harness
+        .submit_tasks(1)
+        .submit(JobSpec { slot_memory_bytes: 2 << 30, ..test_job(Tasks(2)) })
+        .join(WORKER_1, SlotCount(1));
+    assert_eq!(harness.completion(), None, "the task that fits is still running");
+    harness.complete(WORKER_1, attempt(1));
+    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 1, cancelled: 2, ..NO_WORKERS }));
 }
 
 #[test]
-fn messages_of_strangers_change_nothing() {
-    let mut cluster = Cluster::new();
-    cluster.submit(1).join(1, 1).join(2, 1).ends(2, 1, completed());
-    assert_eq!(cluster.manager.counts().completed, 0, "worker 2 doesn't hold attempt 1");
-    assert!(!cluster.effects.contains(&Effect::Discard { attempt: attempt(1) }), "its result is worker 1's");
-    cluster.ends(9, 1, completed()).says(1, ToManager::Recalled { attempt: attempt(77) });
-    assert_eq!(cluster.manager.lifecycle(task(0)), Lifecycle::Scheduled);
+fn messages_from_wrong_worker_or_about_unknown_attempt_are_ignored() {
+    let mut harness = ManagerHarness::new();
+    harness.submit_tasks(1).join(WORKER_1, SlotCount(1)).join(WORKER_2, SlotCount(1)).complete(WORKER_2, attempt(1));
+    assert_eq!(harness.manager.counts().completed, 0, "worker 2 doesn't hold attempt 1");
+    assert!(
+        !harness.effects.contains(&ManagerEffect::DiscardResult { attempt: attempt(1) }),
+        "the result belongs to worker 1"
+    );
+    let unknown_worker = WorkerId(9);
+    let unknown_attempt = attempt(77);
+    harness.complete(unknown_worker, attempt(1)).confirm_recall(WORKER_1, unknown_attempt);
+    assert_eq!(harness.manager.lifecycle(task(0)), TaskLifecycle::Scheduled);
 }
 
-fn waits_for_hosts(seconds: u64) -> Config {
-    Config { wait_for_hosts: Duration::from_secs(seconds), ..config() }
+fn config_with_host_wait(host_wait_timeout: Duration) -> ManagerConfig {
+    ManagerConfig { host_wait_timeout, ..test_config() }
 }
 
 #[test]
-fn when_no_host_is_up_one_is_waited_for_and_that_is_said_once() {
-    let mut cluster = Cluster::with(waits_for_hosts(300));
-    cluster.starting(1).submit(2).join(1, 1).loses(1, true).fails_to_start(1);
-    let told = |cluster: &Cluster| {
-        let is_absence = |effect: &&Effect| matches!(effect, Effect::Report(Report::NoneUp { .. }));
-        cluster.effects.iter().filter(is_absence).count()
+fn host_outage_is_reported_once_and_times_out() {
+    let mut harness = ManagerHarness::with_config(config_with_host_wait(secs(300)));
+    harness.launch_host(HOST_1).submit_tasks(2).join(WORKER_1, SlotCount(1)).kill(WORKER_1).fail_launch(HOST_1);
+    let outage_report_count = |harness: &ManagerHarness| {
+        let is_outage_report =
+            |effect: &&ManagerEffect| matches!(effect, ManagerEffect::Report(ManagerReport::NoHostsUp { .. }));
+        harness.effects.iter().filter(is_outage_report).count()
     };
-    cluster.effects.clear();
-    assert_eq!((told(cluster.later(5)), told(cluster.later(280))), (0, 1));
-    assert_eq!(cluster.verdict(), None);
-    cluster.later(15);
-    assert_eq!(cluster.verdict(), verdict(End::NoWorkers, 0, 0, 2));
+    harness.effects.clear();
+    assert_eq!(outage_report_count(harness.advance(secs(5))), 0);
+    assert_eq!(outage_report_count(harness.advance(secs(280))), 1);
+    assert_eq!(harness.completion(), None);
+    harness.advance(secs(15));
+    assert_eq!(harness.completion(), Some(BatchCompletion { cancelled: 2, ..NO_WORKERS }));
 }
 
 #[test]
-fn a_host_that_comes_in_time_goes_on() {
-    let mut cluster = Cluster::with(waits_for_hosts(300));
-    cluster.starting(1).submit(1).join(1, 1).loses(1, true).later(290).join(2, 1);
-    assert_eq!(cluster.starts(), [(2, 2, 0)]);
-    cluster.later(25).ends(2, 2, completed());
-    assert_eq!(cluster.verdict(), verdict(End::Done, 1, 0, 0));
+fn batch_continues_if_host_connects_before_timeout() {
+    let mut harness = ManagerHarness::with_config(config_with_host_wait(secs(300)));
+    harness
+        .launch_host(HOST_1)
+        .submit_tasks(1)
+        .join(WORKER_1, SlotCount(1))
+        .kill(WORKER_1)
+        .advance(secs(290))
+        .join(WORKER_2, SlotCount(1));
+    assert_eq!(harness.assignments(), [assignment(WORKER_2, attempt(2), task(0))]);
+    harness.advance(secs(25)).complete(WORKER_2, attempt(2));
+    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 1, ..DONE }));
 }
 
 #[test]
-fn tasks_of_hosts_that_are_silent_for_too_long_are_cancelled_with_their_sessions() {
-    let mut cluster = Cluster::with(waits_for_hosts(40));
-    cluster.starting(1).submit(3).join(1, 2).begins(1, 1).later(45);
-    assert_eq!(cluster.verdict(), verdict(End::NoWorkers, 0, 0, 3));
-    assert!(cluster.effects.contains(&Effect::EndSession { worker: WorkerId(1) }));
+fn host_wait_timeout_cancels_tasks_and_closes_unresponsive_sessions() {
+    let mut harness = ManagerHarness::with_config(config_with_host_wait(secs(40)));
+    harness
+        .launch_host(HOST_1)
+        .submit_tasks(3)
+        .join(WORKER_1, SlotCount(2))
+        .start(WORKER_1, attempt(1))
+        .advance(secs(45));
+    assert_eq!(harness.completion(), Some(BatchCompletion { cancelled: 3, ..NO_WORKERS }));
+    assert!(harness.effects.contains(&ManagerEffect::CloseSession { worker: WORKER_1 }));
 }
 
 #[test]
-fn hosts_that_were_never_there_are_waited_for_if_that_is_asked_for() {
-    let config = Config { waits_at_start: true, ..waits_for_hosts(60) };
-    let mut cluster = Cluster::with(config);
-    cluster.starting(1).submit(1).later(90);
-    assert_eq!(cluster.verdict(), None, "a start that is under way is waited for");
-    cluster.fails_to_start(1).later(5);
-    assert_eq!(cluster.verdict(), verdict(End::NoWorkers, 0, 0, 1));
+fn initial_host_wait_lasts_until_launch_fails() {
+    let config = ManagerConfig { waits_for_initial_hosts: true, ..config_with_host_wait(secs(60)) };
+    let mut harness = ManagerHarness::with_config(config);
+    harness.launch_host(HOST_1).submit_tasks(1).advance(secs(90));
+    assert_eq!(harness.completion(), None, "the timeout does not interrupt a launch in progress");
+    harness.fail_launch(HOST_1).advance(secs(5));
+    assert_eq!(harness.completion(), Some(BatchCompletion { cancelled: 1, ..NO_WORKERS }));
 }
 
 #[test]
-fn titans_own_sleep_is_no_absence_of_hosts() {
-    let mut cluster = Cluster::with(waits_for_hosts(60));
-    cluster.starting(1).submit(1).join(1, 1).loses(1, true).fails_to_start(1).later(5);
-    cluster.now = cluster.now + Duration::from_secs(3_600);
-    cluster.fails_to_start(1).on(Event::Tick);
-    assert_eq!(cluster.verdict(), None);
-    cluster.later(60);
-    assert_eq!(cluster.verdict(), verdict(End::NoWorkers, 0, 0, 1));
+fn manager_suspension_does_not_count_toward_host_wait_timeout() {
+    let mut harness = ManagerHarness::with_config(config_with_host_wait(secs(60)));
+    harness
+        .launch_host(HOST_1)
+        .submit_tasks(1)
+        .join(WORKER_1, SlotCount(1))
+        .kill(WORKER_1)
+        .fail_launch(HOST_1)
+        .advance(secs(5));
+    harness.advance_without_ticks(secs(3_600));
+    harness.fail_launch(HOST_1).handle(ManagerEvent::Tick);
+    assert_eq!(harness.completion(), None);
+    harness.advance(secs(60));
+    assert_eq!(harness.completion(), Some(BatchCompletion { cancelled: 1, ..NO_WORKERS }));
 }
 
 #[test]
-fn what_only_a_host_could_do_that_is_away_for_too_long_fails_and_the_rest_is_done() {
-    let mut cluster = Cluster::with(waits_for_hosts(60));
-    let request = Request { cpus: 4, ..Request::default() };
-    let of_big = JobSpec { request, ..spec(1) };
-    cluster.starting(1).starting(2).on(Event::Submit(vec![of_big, spec(1)])).join(1, 4).join(2, 1);
-    cluster.loses(1, true).fails_to_start(1).later_hearing(&[2], 55);
-    assert_eq!(cluster.manager.counts().failed, 0);
-    cluster.hears(2).later(10);
-    assert_eq!(cluster.manager.counts().failed, 1);
-    let of_rest = cluster.manager.workers.attempts().keys().next().unwrap().number;
-    cluster.ends(2, of_rest, completed());
-    assert_eq!(cluster.verdict(), verdict(End::Done, 1, 1, 0));
+fn host_wait_timeout_fails_only_tasks_that_need_missing_host() {
+    let mut harness = ManagerHarness::with_config(config_with_host_wait(secs(60)));
+    let request = ResourceRequest { cpus: 4, ..ResourceRequest::default() };
+    let large_job = JobSpec { request, ..test_job(Tasks(1)) };
+    harness
+        .launch_host(HOST_1)
+        .launch_host(HOST_2)
+        .submit_all(vec![large_job, test_job(Tasks(1))])
+        .join(WORKER_1, SlotCount(4))
+        .join(WORKER_2, SlotCount(1));
+    harness.kill(WORKER_1).fail_launch(HOST_1).advance_with_heartbeats(&[WORKER_2], secs(55));
+    assert_eq!(harness.manager.counts().failed, 0);
+    harness.heartbeat(WORKER_2).advance(secs(10));
+    assert_eq!(harness.manager.counts().failed, 1);
+    let small_task_attempt = *harness.manager.workers.attempts().keys().next().unwrap();
+    harness.complete(WORKER_2, small_task_attempt);
+    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 1, failed: 1, ..DONE }));
 }
 
 #[test]
-fn a_host_that_comes_when_nobody_waits_for_it_any_more_works_all_the_same() {
-    let mut cluster = Cluster::with(waits_for_hosts(60));
-    cluster.starting(1).starting(2).submit(9).join(1, 1).join(2, 1).loses(1, true).fails_to_start(1);
-    cluster.later_hearing(&[2], 70).join(1 + 2, 1);
-    assert!(!cluster.starts().is_empty());
+fn worker_joining_after_host_wait_timeout_gets_tasks() {
+    let mut harness = ManagerHarness::with_config(config_with_host_wait(secs(60)));
+    harness
+        .launch_host(HOST_1)
+        .launch_host(HOST_2)
+        .submit_tasks(9)
+        .join(WORKER_1, SlotCount(1))
+        .join(WORKER_2, SlotCount(1))
+        .kill(WORKER_1)
+        .fail_launch(HOST_1);
+    harness.advance_with_heartbeats(&[WORKER_2], secs(70)).join(WORKER_3, SlotCount(1));
+    assert!(!harness.assignments().is_empty());
 }
 
 #[test]
-fn fewer_hosts_than_a_batch_is_to_begin_with_are_not_waited_for_for_ever() {
-    let config = Config { waits_at_start: true, min_workers: 2, ..waits_for_hosts(60) };
-    let mut cluster = Cluster::with(config);
-    cluster.starting(1).starting(2).submit(1).join(1, 1).fails_to_start(2).later_hearing(&[1], 55);
-    assert_eq!(cluster.verdict(), None);
-    cluster.hears(1).later(5);
-    assert_eq!(cluster.verdict(), verdict(End::NoWorkers, 0, 0, 1));
+fn waiting_for_min_workers_times_out() {
+    let config = ManagerConfig { waits_for_initial_hosts: true, min_workers: 2, ..config_with_host_wait(secs(60)) };
+    let mut harness = ManagerHarness::with_config(config);
+    harness
+        .launch_host(HOST_1)
+        .launch_host(HOST_2)
+        .submit_tasks(1)
+        .join(WORKER_1, SlotCount(1))
+        .fail_launch(HOST_2)
+        .advance_with_heartbeats(&[WORKER_1], secs(55));
+    assert_eq!(harness.completion(), None);
+    harness.heartbeat(WORKER_1).advance(secs(5));
+    assert_eq!(harness.completion(), Some(BatchCompletion { cancelled: 1, ..NO_WORKERS }));
 }

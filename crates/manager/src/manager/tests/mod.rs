@@ -1,232 +1,446 @@
-//! Scheduling cases in a few lines each: a cluster of workers that answer as told.
+//! Unit tests of the manager, and the harness that drives them.
+//!
+//! Tests follow these conventions:
+//! - Worker `n` runs on host `n`, unless the test sets another host with [`WorkerBuilder::on_host`].
+//! - Jobs are numbered from 0 in order of submission.
+//! - Each manager numbers its attempts from 1 in order of assignment.
+//! - A *fenced* task is one whose attempts must never overlap ([`RerunPolicy::Lost`]).
 
 use std::time::Duration;
 
 use titan_collections::{SortedMap, SortedSet};
 use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
-use titan_proto::message::{Fault, Held, HeldState, Outcome, Part, ResultSummary, ToAgent, ToManager, Work};
+use titan_proto::message::{
+    AttemptOutcome, FailureCause, HeldAttempt, HeldAttemptState, JobPayload, ResultSummary, TaskPayload, ToAgent,
+    ToManager,
+};
 use titan_proto::time::Timestamp;
 
 use super::*;
 use crate::backpressure::Backpressure;
-use crate::effect::{End, Kept, Record, Report, TaskEnd, Verdict};
-use crate::event::{Capacity, Dependency, HostId, JobSpec, Request, Rerun, WorkerId};
-use crate::journal::Entry;
-use crate::journal::tests::began;
-use crate::policy::PolicyKind;
+use crate::config::{HaltCondition, HaltPolicy};
+use crate::effect::{AcceptedResult, BatchCompletion, FinishReason, ManagerRecord, ManagerReport, TaskOutcome};
+use crate::event::{HostId, JobDependency, JobSpec, RerunPolicy, ResourceRequest, WorkerCapacity, WorkerId};
+use crate::journal::JournalEntry;
+use crate::journal::tests::manager_started;
+use crate::policy::PlacementPolicy;
 use crate::state::jobs::Task;
-use crate::status::Lifecycle;
-use crate::worker::Health;
+use crate::status::TaskLifecycle;
+use crate::worker::WorkerHealth;
 
+mod allocations;
 mod commits;
-mod controls;
+mod control_commands;
 mod delivery;
 mod dependencies;
 mod drains;
+mod failover;
+mod fencing;
 mod fuzz;
-mod holds;
+mod host_exclusion;
 mod hosts;
-mod lacks;
-mod loans;
 mod quarantines;
-mod replacements;
-mod requests;
-mod resumes;
+mod replica_replacement;
+mod resource_requests;
+mod resume;
 mod retries;
+mod rolling_updates;
 mod services;
-mod stops;
+mod shutdown;
 mod stragglers;
-mod takeovers;
 mod tasks;
-mod updates;
 
-/// The lease of these cases is a minute.
-fn config() -> Config {
-    Config { lease: Duration::from_secs(60), ..Config::default() }
+const HOST_1: HostId = HostId(1);
+const HOST_2: HostId = HostId(2);
+const HOST_3: HostId = HostId(3);
+
+const WORKER_1: WorkerId = WorkerId(1);
+const WORKER_2: WorkerId = WorkerId(2);
+const WORKER_3: WorkerId = WorkerId(3);
+
+const JOB_0: JobId = JobId(0);
+const JOB_1: JobId = JobId(1);
+const JOB_2: JobId = JobId(2);
+const JOB_3: JobId = JobId(3);
+
+const TICK_INTERVAL: Duration = secs(5);
+
+/// The result of every successful attempt. The values are arbitrary.
+const RESULT_SUMMARY: ResultSummary = ResultSummary { bytes: 1, crc: 2, compute_us: 3 };
+
+// Base values for expected completions, as in `BatchCompletion { completed: 2, ..DONE }`. All task counts are zero.
+const DONE: BatchCompletion = BatchCompletion { reason: FinishReason::Done, completed: 0, failed: 0, cancelled: 0 };
+const CANCELLED: BatchCompletion = BatchCompletion { reason: FinishReason::Cancelled, ..DONE };
+const NO_WORKERS: BatchCompletion = BatchCompletion { reason: FinishReason::NoWorkers, ..DONE };
+const HALTED_WITH_SUCCESS: BatchCompletion = BatchCompletion { reason: FinishReason::Halted(true), ..DONE };
+const HALTED_WITH_FAILURE: BatchCompletion = BatchCompletion { reason: FinishReason::Halted(false), ..DONE };
+
+/// The number of slots of a worker.
+#[derive(Debug, Clone, Copy)]
+struct SlotCount(u32);
+
+/// The number of tasks in a job.
+#[derive(Debug, Clone, Copy)]
+struct Tasks(u32);
+
+/// An attempt that the manager has assigned to a worker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Assignment {
+    worker: WorkerId,
+    attempt: AttemptId,
+    task: TaskId,
 }
 
-struct Cluster {
+/// Feeds events to a [`Manager`] on a simulated clock, and checks its invariants after each one.
+///
+/// Queries such as [`Self::assignments`] see only the most recent effects: those of the last event, and of any ticks
+/// that [`Self::advance`] has sent since then.
+struct ManagerHarness {
     manager: Manager,
     now: Timestamp,
-    effects: Vec<Effect>,
-    /// All records so far.
-    journal: Vec<Entry>,
+    /// The most recent effects.
+    effects: Vec<ManagerEffect>,
+    /// All entries that have been journaled, including those of previous managers.
+    journal: Vec<JournalEntry>,
 }
 
-impl Cluster {
+impl ManagerHarness {
     fn new() -> Self {
-        Self::with(config())
+        Self::with_config(test_config())
     }
 
-    fn with(config: Config) -> Self {
-        let journal = vec![began(config.epoch.0, false)];
+    fn with_config(config: ManagerConfig) -> Self {
+        let retries_failed = false;
+        let journal = vec![manager_started(config.epoch.0, retries_failed)];
         Self { manager: Manager::new(config), now: Timestamp::default(), effects: Vec::new(), journal }
     }
 
-    fn on(&mut self, event: Event) -> &mut Self {
+    /// Passes an event to the manager, discarding the previous effects.
+    fn handle(&mut self, event: ManagerEvent) -> &mut Self {
         self.effects.clear();
-        self.handle(event);
+        self.handle_keeping_effects(event);
         self
     }
 
-    fn handle(&mut self, event: Event) {
-        let earlier = self.effects.len();
+    fn handle_keeping_effects(&mut self, event: ManagerEvent) {
+        let first_new_effect = self.effects.len();
         let at_ms = self.now.as_micros() / 1_000;
         self.manager.handle(self.now, event, &mut self.effects);
-        self.manager.check();
-        let records = self.effects[earlier..].iter().filter_map(|effect| match effect {
-            Effect::Record(record) => Some(Entry::Manager { record: record.clone(), at_ms }),
+        self.manager.check_invariants();
+        let new_entries = self.effects[first_new_effect..].iter().filter_map(|effect| match effect {
+            ManagerEffect::Record(record) => Some(JournalEntry::Manager { record: record.clone(), at_ms }),
             _ => None,
         });
-        self.journal.extend(records);
+        self.journal.extend(new_entries);
     }
 
-    fn later(&mut self, seconds: u64) -> &mut Self {
-        for _ in 0..seconds / 5 {
-            self.now = self.now + Duration::from_secs(5);
-            self.handle(Event::Tick);
+    /// Passes an event to the manager without journaling or checking invariants, which is too slow for large batches.
+    fn handle_unchecked(&mut self, event: ManagerEvent) {
+        self.manager.handle(self.now, event, &mut self.effects);
+    }
+
+    /// Advances the clock and sends a tick after each [`TICK_INTERVAL`]. The effects of the ticks accumulate.
+    fn advance(&mut self, duration: Duration) -> &mut Self {
+        for _ in 0..duration.as_secs() / TICK_INTERVAL.as_secs() {
+            self.advance_without_ticks(TICK_INTERVAL).handle_keeping_effects(ManagerEvent::Tick);
         }
         self
     }
 
-    fn submit(&mut self, tasks: u32) -> &mut Self {
-        self.on(Event::Submit(vec![spec(tasks)]))
-    }
-
-    fn join(&mut self, number: u32, slots: u32) -> &mut Self {
-        self.join_with(number, capacity(slots))
-    }
-
-    fn join_with(&mut self, number: u32, capacity: Capacity) -> &mut Self {
-        self.on(joins(number, number, capacity, false, vec![]))
-    }
-
-    fn starting(&mut self, number: u32) -> &mut Self {
-        self.on(Event::HostStarting { host: HostId(number) })
-    }
-
-    fn down(&mut self, number: u32) -> &mut Self {
-        self.on(Event::HostDown { host: HostId(number) })
-    }
-
-    fn fails_to_start(&mut self, number: u32) -> &mut Self {
-        self.on(Event::StartFailed { host: HostId(number) })
-    }
-
-    fn loses(&mut self, worker: u32, is_dead: bool) -> &mut Self {
-        self.on(Event::SessionLost { worker: WorkerId(worker), is_dead })
-    }
-
-    fn hears(&mut self, worker: u32) -> &mut Self {
-        self.on(Event::Heard { worker: WorkerId(worker) })
-    }
-
-    /// Lets so many seconds pass, in which these workers give signs of life.
-    fn later_hearing(&mut self, workers: &[u32], seconds: u64) -> &mut Self {
-        for _ in 0..seconds / 5 {
+    /// Like [`Self::advance`], but `workers` send a heartbeat before each tick. Each heartbeat discards the previous
+    /// effects.
+    fn advance_with_heartbeats(&mut self, workers: &[WorkerId], duration: Duration) -> &mut Self {
+        for _ in 0..duration.as_secs() / TICK_INTERVAL.as_secs() {
             for &worker in workers {
-                self.hears(worker);
+                self.heartbeat(worker);
             }
-            self.later(5);
+            self.advance(TICK_INTERVAL);
         }
         self
     }
 
-    fn begins(&mut self, worker: u32, number: u32) -> &mut Self {
-        self.says(worker, ToManager::Started { attempt: attempt(number) })
+    fn advance_without_ticks(&mut self, duration: Duration) -> &mut Self {
+        self.now = self.now + duration;
+        self
     }
 
-    fn says(&mut self, worker: u32, message: ToManager) -> &mut Self {
-        self.on(Event::Message { worker: WorkerId(worker), message })
+    fn submit(&mut self, job: JobSpec) -> &mut Self {
+        self.submit_all(vec![job])
     }
 
-    fn ends(&mut self, worker: u32, number: u32, outcome: Outcome) -> &mut Self {
-        self.says(worker, ToManager::Finished { attempt: attempt(number), outcome, process: None })
+    fn submit_all(&mut self, jobs: Vec<JobSpec>) -> &mut Self {
+        self.handle(ManagerEvent::Submit(jobs))
     }
 
-    /// (worker, attempt, task) of each start in the last effects.
-    fn starts(&self) -> Vec<(u32, u32, u32)> {
+    /// Submits a [`test_job`] with `task_count` tasks.
+    fn submit_tasks(&mut self, task_count: u32) -> &mut Self {
+        self.submit(test_job(Tasks(task_count)))
+    }
+
+    /// Reports that the host's agent is being launched.
+    fn launch_host(&mut self, host: HostId) -> &mut Self {
+        self.handle(ManagerEvent::HostStarting { host })
+    }
+
+    /// Reports that launching the host's agent has failed and will be retried.
+    fn fail_launch(&mut self, host: HostId) -> &mut Self {
+        self.handle(ManagerEvent::StartFailed { host })
+    }
+
+    /// Reports that the host is permanently down.
+    fn mark_host_down(&mut self, host: HostId) -> &mut Self {
+        self.handle(ManagerEvent::HostDown { host })
+    }
+
+    /// Connects a new worker.
+    fn join(&mut self, worker: WorkerId, slots: SlotCount) -> &mut Self {
+        self.join_with(WorkerBuilder::new(worker, slots))
+    }
+
+    fn join_with_capacity(&mut self, worker: WorkerId, capacity: WorkerCapacity) -> &mut Self {
+        self.join_with(WorkerBuilder::with_capacity(worker, capacity))
+    }
+
+    fn join_with(&mut self, worker: WorkerBuilder) -> &mut Self {
+        self.handle(worker.into_event())
+    }
+
+    /// Ends the worker's session. Its attempts may keep running until its lease expires.
+    fn disconnect(&mut self, worker: WorkerId) -> &mut Self {
+        self.handle(ManagerEvent::SessionLost { worker, is_dead: false })
+    }
+
+    /// Ends the worker's session and confirms that all of its attempts have exited.
+    fn kill(&mut self, worker: WorkerId) -> &mut Self {
+        self.handle(ManagerEvent::SessionLost { worker, is_dead: true })
+    }
+
+    fn heartbeat(&mut self, worker: WorkerId) -> &mut Self {
+        self.handle(ManagerEvent::Heartbeat { worker })
+    }
+
+    /// Passes a message from the worker to the manager.
+    fn receive(&mut self, worker: WorkerId, message: ToManager) -> &mut Self {
+        self.handle(ManagerEvent::Message { worker, message })
+    }
+
+    /// Reports that the worker has started the attempt.
+    fn start(&mut self, worker: WorkerId, attempt: AttemptId) -> &mut Self {
+        self.receive(worker, ToManager::Started { attempt })
+    }
+
+    /// Reports that the attempt has finished with `outcome`.
+    fn finish(&mut self, worker: WorkerId, attempt: AttemptId, outcome: AttemptOutcome) -> &mut Self {
+        self.receive(worker, ToManager::Finished { attempt, outcome, process: None })
+    }
+
+    /// Reports that the attempt has succeeded.
+    fn complete(&mut self, worker: WorkerId, attempt: AttemptId) -> &mut Self {
+        self.finish(worker, attempt, success())
+    }
+
+    /// Reports that the attempt has failed because of its task, not its host.
+    fn fail(&mut self, worker: WorkerId, attempt: AttemptId, reason: &str) -> &mut Self {
+        self.finish(worker, attempt, AttemptOutcome::failed(reason))
+    }
+
+    /// Reports that the worker has removed the attempt from its queue without starting it.
+    fn confirm_recall(&mut self, worker: WorkerId, attempt: AttemptId) -> &mut Self {
+        self.receive(worker, ToManager::Recalled { attempt })
+    }
+
+    /// Returns the attempts that the most recent effects assign to workers, in order.
+    fn assignments(&self) -> Vec<Assignment> {
         self.effects
             .iter()
             .filter_map(|effect| match effect {
-                Effect::Send { worker, message: ToAgent::Start { attempt, task, .. } } => {
-                    Some((worker.0, attempt.number, task.index))
+                ManagerEffect::Send { worker, message: ToAgent::Start { attempt, task, .. } } => {
+                    Some(assignment(*worker, *attempt, *task))
                 }
                 _ => None,
             })
             .collect()
     }
 
-    /// (job, task) of each start in the last effects.
-    fn tasks_started(&self) -> Vec<(u32, u32)> {
-        let start = |effect: &Effect| match effect {
-            Effect::Send { message: ToAgent::Start { task, .. }, .. } => Some((task.job.0, task.index)),
-            _ => None,
-        };
-        self.effects.iter().filter_map(start).collect()
+    /// Returns the task of each of the [`Self::assignments`].
+    fn assigned_tasks(&self) -> Vec<TaskId> {
+        self.assignments().iter().map(|assignment| assignment.task).collect()
     }
 
-    /// Returns the first attempt that a worker holds.
-    fn first_of(&self, worker: u32) -> Option<u32> {
-        let held = self.manager.workers.attempts().iter().find(|(_, held)| held.worker == WorkerId(worker));
-        held.map(|(attempt, _)| attempt.number)
+    /// Returns the worker of each of the [`Self::assignments`].
+    fn assigned_workers(&self) -> Vec<WorkerId> {
+        self.assignments().iter().map(|assignment| assignment.worker).collect()
     }
 
-    fn sent(&self, wanted: &ToAgent) -> bool {
-        self.effects.iter().any(|effect| matches!(effect, Effect::Send { message, .. } if message == wanted))
+    /// Returns the oldest attempt that is currently assigned to the worker.
+    fn first_attempt_on(&self, worker: WorkerId) -> Option<AttemptId> {
+        let attempts = self.manager.workers.attempts();
+        attempts.iter().find(|(_, attempt)| attempt.worker == worker).map(|(id, _)| *id)
     }
 
-    fn reported(&self, wanted: &Report) -> bool {
-        self.effects.iter().any(|effect| matches!(effect, Effect::Report(report) if report == wanted))
+    fn has_sent(&self, expected: &ToAgent) -> bool {
+        self.effects.iter().any(|effect| matches!(effect, ManagerEffect::Send { message, .. } if message == expected))
     }
 
-    /// Returns the ends of tasks that the sink was told in the last effects.
-    fn delivered(&self) -> Vec<&TaskEnd> {
-        let told = self.effects.iter().filter_map(|effect| match effect {
-            Effect::Deliver(end) => Some(end),
-            _ => None,
-        });
-        told.collect()
+    fn has_reported(&self, expected: &ManagerReport) -> bool {
+        self.effects.iter().any(|effect| matches!(effect, ManagerEffect::Report(report) if report == expected))
     }
 
-    fn verdict(&self) -> Option<Verdict> {
+    /// Returns the task outcomes that the most recent effects deliver to sinks.
+    fn delivered_outcomes(&self) -> Vec<&TaskOutcome> {
+        self.effects
+            .iter()
+            .filter_map(|effect| match effect {
+                ManagerEffect::Deliver(outcome) => Some(outcome),
+                _ => None,
+            })
+            .collect()
+    }
+
+    /// Returns how the batch finished, or `None` if the most recent effects do not finish it.
+    fn completion(&self) -> Option<BatchCompletion> {
         self.effects.iter().find_map(|effect| match effect {
-            Effect::Finished(verdict) => Some(*verdict),
+            ManagerEffect::Finished(completion) => Some(*completion),
             _ => None,
         })
     }
 }
 
-/// An agent on that host joins as that worker. `held` are attempts from an earlier manager.
-fn joins(host: u32, worker: u32, capacity: Capacity, is_alone: bool, held: Vec<Held>) -> Event {
-    Event::WorkerJoined { host: HostId(host), worker: WorkerId(worker), capacity, is_alone, held }
+/// Builds a [`ManagerEvent::WorkerJoined`].
+struct WorkerBuilder {
+    host: HostId,
+    worker: WorkerId,
+    capacity: WorkerCapacity,
+    is_host_clean: bool,
+    held_attempts: Vec<HeldAttempt>,
 }
 
-fn after(job: u32, each: bool, any_end: bool) -> Vec<Dependency> {
-    vec![Dependency { job: JobId(job), each, any_end }]
+impl WorkerBuilder {
+    fn new(worker: WorkerId, slots: SlotCount) -> Self {
+        Self::with_capacity(worker, capacity(slots))
+    }
+
+    fn with_capacity(worker: WorkerId, capacity: WorkerCapacity) -> Self {
+        Self { host: HostId(worker.0), worker, capacity, is_host_clean: false, held_attempts: Vec::new() }
+    }
+
+    fn on_host(self, host: HostId) -> Self {
+        Self { host, ..self }
+    }
+
+    /// Confirms that all earlier attempts on the host have exited, apart from the held attempts.
+    fn with_clean_host(self) -> Self {
+        Self { is_host_clean: true, ..self }
+    }
+
+    /// Sets the attempts of a previous manager that the worker offers for adoption.
+    fn with_held_attempts(self, held_attempts: Vec<HeldAttempt>) -> Self {
+        Self { held_attempts, ..self }
+    }
+
+    fn into_event(self) -> ManagerEvent {
+        let Self { host, worker, capacity, is_host_clean, held_attempts } = self;
+        ManagerEvent::WorkerJoined { host, worker, capacity, is_host_clean, held_attempts }
+    }
 }
 
-fn spec(tasks: u32) -> JobSpec {
-    let work = Work::Kernel { name: "test".into(), params: vec![], timeout_ms: 0 };
-    JobSpec { retries: 2, ..JobSpec::new("job", work, tasks) }
+/// Returns the default configuration with a lease of one minute.
+fn test_config() -> ManagerConfig {
+    ManagerConfig { lease: secs(60), ..ManagerConfig::default() }
 }
 
-fn capacity(slots: u32) -> Capacity {
-    Capacity { slots, cores: slots, memory_bytes: u64::from(slots) << 30, ..Capacity::default() }
+/// Returns a configuration that halts on `condition` and stops running tasks.
+fn halt_now(condition: HaltCondition) -> ManagerConfig {
+    ManagerConfig { halt: Some(HaltPolicy { is_immediate: true, condition }), ..test_config() }
 }
 
-fn verdict(end: End, completed: u64, failed: u64, cancelled: u64) -> Option<Verdict> {
-    Some(Verdict { end, completed, failed, cancelled })
+/// Returns a configuration that halts on `condition` and lets running tasks finish.
+fn halt_soon(condition: HaltCondition) -> ManagerConfig {
+    ManagerConfig { halt: Some(HaltPolicy { is_immediate: false, condition }), ..test_config() }
 }
 
+/// Returns a kernel job whose tasks get two retries and whose attempts may overlap.
+fn test_job(Tasks(task_count): Tasks) -> JobSpec {
+    let work = JobPayload::Kernel { name: "test".into(), params: vec![], timeout_ms: 0 };
+    JobSpec { retries: 2, ..JobSpec::new("job", work, task_count) }
+}
+
+fn job_without_retries(tasks: Tasks) -> JobSpec {
+    JobSpec { retries: 0, ..test_job(tasks) }
+}
+
+/// Returns a job to which more tasks may be added.
+fn open_job(tasks: Tasks) -> JobSpec {
+    JobSpec { is_closed: false, ..test_job(tasks) }
+}
+
+/// Returns a job in which the attempts of a task must never overlap.
+fn fenced_job(tasks: Tasks) -> JobSpec {
+    JobSpec { rerun: RerunPolicy::Lost, ..test_job(tasks) }
+}
+
+/// Returns a [`fenced_job`] without retries.
+fn run_once_job(tasks: Tasks) -> JobSpec {
+    JobSpec { retries: 0, ..fenced_job(tasks) }
+}
+
+/// Returns a dependency that waits until all tasks of `job` have succeeded.
+fn after_job(job: JobId) -> JobDependency {
+    JobDependency { job, is_per_task: false, allows_failure: false }
+}
+
+/// Returns a dependency in which each task waits until the corresponding task of `job` has succeeded.
+fn after_matching_task(job: JobId) -> JobDependency {
+    JobDependency { is_per_task: true, ..after_job(job) }
+}
+
+/// Returns a dependency that waits until all tasks of `job` have finished, successfully or not.
+fn after_any_outcome(job: JobId) -> JobDependency {
+    JobDependency { allows_failure: true, ..after_job(job) }
+}
+
+/// Returns a capacity with one core and 1 GiB of memory per slot.
+fn capacity(SlotCount(slots): SlotCount) -> WorkerCapacity {
+    WorkerCapacity { slots, cores: slots, memory_bytes: u64::from(slots) << 30, ..WorkerCapacity::default() }
+}
+
+fn assignment(worker: WorkerId, attempt: AttemptId, task: TaskId) -> Assignment {
+    Assignment { worker, attempt, task }
+}
+
+/// Returns the ID of an attempt that the first manager assigned.
 fn attempt(number: u32) -> AttemptId {
     AttemptId { epoch: Epoch(1), number }
 }
 
-fn task(index: u32) -> TaskId {
-    TaskId { job: JobId(0), index }
+/// Returns the ID of an attempt that the second manager assigned, after a resume or failover.
+fn epoch_2_attempt(number: u32) -> AttemptId {
+    AttemptId { epoch: Epoch(2), number }
 }
 
-fn completed() -> Outcome {
-    Outcome::Completed(ResultSummary { bytes: 1, crc: 2, compute_us: 3 })
+/// Returns the ID of a task of the first job.
+fn task(index: u32) -> TaskId {
+    task_in(JOB_0, index)
+}
+
+fn task_in(job: JobId, index: u32) -> TaskId {
+    TaskId { job, index }
+}
+
+/// Describes an attempt of a previous manager that is still running on an agent.
+fn running_attempt(attempt: AttemptId, task: TaskId) -> HeldAttempt {
+    HeldAttempt { attempt, task, state: HeldAttemptState::Running, first_offset: 0 }
+}
+
+/// Describes an attempt of a previous manager that has finished, but whose outcome is not acknowledged yet.
+fn finished_attempt(attempt: AttemptId, task: TaskId) -> HeldAttempt {
+    HeldAttempt { state: HeldAttemptState::Finished, ..running_attempt(attempt, task) }
+}
+
+fn success() -> AttemptOutcome {
+    AttemptOutcome::Completed(RESULT_SUMMARY)
+}
+
+const fn secs(seconds: u64) -> Duration {
+    Duration::from_secs(seconds)
 }

@@ -1,126 +1,154 @@
-//! Hosts with faults of their own.
+//! Tests for quarantining hosts after repeated faults.
 
 use super::*;
 
-const SPAN: Duration = Duration::from_secs(300);
+/// The default duration of a host's first quarantine.
+const QUARANTINE_DURATION: Duration = secs(300);
 
-fn of_host() -> Outcome {
-    Outcome::failed_by_machine("no scratch folder on render1: No space left on device")
+fn host_fault() -> AttemptOutcome {
+    AttemptOutcome::host_degraded("no scratch folder on render1: No space left on device")
 }
 
-/// Two hosts with a slot each; the first has a fault with each task that it is given, the second is as slow as can be.
-fn with_faults(tasks: u32, faults: u32) -> Cluster {
-    let mut cluster = Cluster::with(Config { speculates: false, ..config() });
-    cluster.starting(1).starting(2).submit(tasks).join(1, 1).join(2, 1);
-    for _ in 0..faults {
-        cluster.fails_on_first();
+/// Submits nine tasks to two single-slot hosts, and fails `fault_count` consecutive attempts on host 1 with a host
+/// fault. Host 2 does not finish any attempt.
+fn harness_after_faults(fault_count: u32) -> ManagerHarness {
+    let mut harness = ManagerHarness::with_config(ManagerConfig { speculates: false, ..test_config() });
+    harness
+        .launch_host(HOST_1)
+        .launch_host(HOST_2)
+        .submit_tasks(9)
+        .join(WORKER_1, SlotCount(1))
+        .join(WORKER_2, SlotCount(1));
+    for _ in 0..fault_count {
+        harness.inject_host_1_fault();
     }
-    cluster
+    harness
 }
 
-impl Cluster {
-    /// Fails the first attempt that the first host holds.
-    fn fails_on_first(&mut self) -> &mut Self {
-        let number = self.first_of(1).expect("the first host has a task");
-        self.ends(1, number, of_host())
+impl ManagerHarness {
+    /// Fails the oldest attempt on host 1 with a host fault.
+    fn inject_host_1_fault(&mut self) -> &mut Self {
+        let attempt = self.first_attempt_on(WORKER_1).expect("host 1 should have an attempt");
+        self.finish(WORKER_1, attempt, host_fault())
     }
 
-    fn is_away(&self) -> bool {
-        self.manager.workers().any(|view| view.host == HostId(1) && view.is_quarantined)
+    fn is_host_1_quarantined(&self) -> bool {
+        self.manager.workers().any(|worker| worker.host == HOST_1 && worker.is_quarantined)
     }
 }
 
-fn quarantined(faults: u32, span: Duration) -> Report {
+/// Returns the report that host 1 is quarantined after three faults.
+fn quarantine_report(duration: Duration) -> ManagerReport {
     let reason = "no scratch folder on render1: No space left on device".to_owned();
-    Report::Quarantined { host: HostId(1), faults, reason, span }
+    ManagerReport::Quarantined { host: HOST_1, consecutive_faults: 3, reason, duration }
 }
 
 #[test]
-fn three_faults_in_a_row_send_a_host_away_for_a_while() {
-    let mut cluster = with_faults(9, 3);
-    assert!(cluster.reported(&quarantined(3, SPAN)) && cluster.is_away());
-    let queued = cluster.first_of(1).unwrap();
-    assert!(cluster.sent(&ToAgent::Recall { attempt: attempt(queued) }));
-    cluster.says(1, ToManager::Recalled { attempt: attempt(queued) });
-    assert_eq!(cluster.manager.workers().map(|view| view.running + view.waiting).collect::<Vec<_>>(), [0, 2]);
-    cluster.later_hearing(&[1, 2], 295);
-    assert!(cluster.is_away());
-    cluster.later_hearing(&[1, 2], 5);
-    assert!(!cluster.is_away());
-    cluster.fails_on_first();
-    assert!(cluster.reported(&quarantined(3, SPAN * 2)), "the next fault sends it away again, for longer");
+fn three_consecutive_faults_quarantine_host_temporarily() {
+    let mut harness = harness_after_faults(3);
+    assert!(harness.has_reported(&quarantine_report(QUARANTINE_DURATION)));
+    assert!(harness.is_host_1_quarantined());
+    let queued_attempt = harness.first_attempt_on(WORKER_1).unwrap();
+    assert!(harness.has_sent(&ToAgent::Recall { attempt: queued_attempt }));
+    harness.confirm_recall(WORKER_1, queued_attempt);
+    let attempts_per_worker: Vec<_> =
+        harness.manager.workers().map(|worker| worker.running_count + worker.queued_count).collect();
+    assert_eq!(attempts_per_worker, [0, 2]);
+    harness.advance_with_heartbeats(&[WORKER_1, WORKER_2], secs(295));
+    assert!(harness.is_host_1_quarantined());
+    harness.advance_with_heartbeats(&[WORKER_1, WORKER_2], secs(5));
+    assert!(!harness.is_host_1_quarantined());
+    harness.inject_host_1_fault();
+    assert!(
+        harness.has_reported(&quarantine_report(QUARANTINE_DURATION * 2)),
+        "one more fault quarantines the host again, for twice as long"
+    );
 }
 
 #[test]
-fn a_task_that_ends_well_ends_the_row() {
-    let mut cluster = with_faults(9, 2);
-    let number = cluster.first_of(1).unwrap();
-    cluster.ends(1, number, completed()).fails_on_first().fails_on_first();
-    assert!(!cluster.is_away());
-    cluster.fails_on_first();
-    assert!(cluster.is_away());
+fn completed_task_resets_consecutive_faults() {
+    let mut harness = harness_after_faults(2);
+    let attempt = harness.first_attempt_on(WORKER_1).unwrap();
+    harness.complete(WORKER_1, attempt).inject_host_1_fault().inject_host_1_fault();
+    assert!(!harness.is_host_1_quarantined());
+    harness.inject_host_1_fault();
+    assert!(harness.is_host_1_quarantined());
 }
 
 #[test]
-fn the_last_host_is_never_sent_away() {
-    let mut cluster = with_faults(9, 3);
-    assert!(cluster.is_away());
+fn last_available_host_is_never_quarantined() {
+    let mut harness = harness_after_faults(3);
+    assert!(harness.is_host_1_quarantined());
     for _ in 0..5 {
-        let number = cluster.first_of(2).unwrap();
-        cluster.ends(2, number, of_host());
-        assert!(cluster.manager.workers().any(|view| !view.is_quarantined));
+        let attempt = harness.first_attempt_on(WORKER_2).unwrap();
+        harness.finish(WORKER_2, attempt, host_fault());
+        assert!(harness.manager.workers().any(|worker| !worker.is_quarantined));
     }
 }
 
 #[test]
-fn a_task_goes_back_to_no_host_that_was_in_trouble_while_another_may_come() {
-    let mut cluster = Cluster::with(config());
-    cluster.starting(1).starting(2).submit(1).join(1, 1).fails_on_first();
-    assert_eq!(cluster.starts(), []);
-    cluster.join(2, 1);
-    for failures in 1..=3 {
-        let number = cluster.first_of(2).expect("and there each trouble is a try");
-        cluster.ends(2, number, of_host());
-        assert_eq!(cluster.manager.counts().failed, u64::from(failures == 3));
+fn task_avoids_degraded_host_while_another_is_launching() {
+    let mut harness = ManagerHarness::new();
+    harness.launch_host(HOST_1).launch_host(HOST_2).submit_tasks(1).join(WORKER_1, SlotCount(1)).inject_host_1_fault();
+    assert_eq!(harness.assignments(), []);
+    harness.join(WORKER_2, SlotCount(1));
+    // No other host remains, so each fault on host 2 uses up one of the task's three attempts.
+    for failure_count in 1..=3 {
+        let attempt = harness.first_attempt_on(WORKER_2).expect("the task should be retried on host 2");
+        harness.finish(WORKER_2, attempt, host_fault());
+        assert_eq!(harness.manager.counts().failed, u64::from(failure_count == 3));
     }
 }
 
 #[test]
-fn what_a_host_lacks_for_some_tasks_is_no_fault_of_its_own() {
-    let mut cluster = Cluster::with(config());
-    cluster.submit(9).join(1, 1).join(2, 1);
+fn rejections_do_not_count_as_host_faults() {
+    let mut harness = ManagerHarness::new();
+    harness.submit_tasks(9).join(WORKER_1, SlotCount(1)).join(WORKER_2, SlotCount(1));
     for _ in 0..4 {
-        if let Some(number) = cluster.first_of(1) {
-            cluster.ends(1, number, Outcome::failed_by_host("ffmpeg: command not found"));
+        if let Some(attempt) = harness.first_attempt_on(WORKER_1) {
+            harness.finish(WORKER_1, attempt, AttemptOutcome::host_unsuitable("ffmpeg: command not found"));
         }
     }
-    assert!(!cluster.is_away());
+    assert!(!harness.is_host_1_quarantined());
 }
 
 #[test]
-fn a_host_comes_back_when_something_waits_that_nobody_else_can_do() {
-    let mut cluster = with_faults(9, 3);
-    assert!(cluster.is_away());
-    cluster.loses(2, true);
-    assert!(cluster.reported(&Report::Released { host: HostId(1), is_needed: true }) && !cluster.is_away());
+fn quarantine_is_lifted_early_when_host_is_needed() {
+    let mut harness = harness_after_faults(3);
+    assert!(harness.is_host_1_quarantined());
+    harness.kill(WORKER_2);
+    assert!(harness.has_reported(&ManagerReport::QuarantineLifted { host: HOST_1, is_early: true }));
+    assert!(!harness.is_host_1_quarantined());
 }
 
 #[test]
-fn agents_that_are_lost_again_and_again_are_faults_too() {
-    let mut cluster = Cluster::with(config());
-    cluster.starting(1).starting(9).submit(40).join(9, 1);
-    for worker in 1..=3 {
-        cluster.on(joins(1, worker, capacity(1), true, vec![])).loses(worker, true);
+fn repeated_agent_losses_quarantine_host() {
+    let mut harness = ManagerHarness::new();
+    // The last available host is never quarantined, so the test needs a second one.
+    harness.launch_host(HOST_1).launch_host(HostId(9)).submit_tasks(40).join(WorkerId(9), SlotCount(1));
+    for worker in [WORKER_1, WORKER_2, WORKER_3] {
+        harness.join_with(WorkerBuilder::new(worker, SlotCount(1)).on_host(HOST_1).with_clean_host()).kill(worker);
     }
     let reason = "the agent was lost".to_owned();
-    assert!(cluster.reported(&Report::Quarantined { host: HostId(1), faults: 3, reason, span: SPAN }));
+    assert!(harness.has_reported(&ManagerReport::Quarantined {
+        host: HOST_1,
+        consecutive_faults: 3,
+        reason,
+        duration: QUARANTINE_DURATION
+    }));
 }
 
 #[test]
-fn without_a_span_no_host_is_sent_away_and_the_longest_does_not_overflow() {
-    for (quarantine, is_away) in [(Duration::ZERO, false), (Duration::MAX, true)] {
-        let mut cluster = Cluster::with(Config { quarantine, ..config() });
-        cluster.submit(9).join(1, 1).join(2, 1).fails_on_first().fails_on_first().fails_on_first();
-        assert_eq!(cluster.is_away(), is_away);
+fn zero_duration_disables_quarantine_and_maximum_does_not_overflow() {
+    for (quarantine_duration, expects_quarantine) in [(Duration::ZERO, false), (Duration::MAX, true)] {
+        let mut harness = ManagerHarness::with_config(ManagerConfig { quarantine_duration, ..test_config() });
+        harness
+            .submit_tasks(9)
+            .join(WORKER_1, SlotCount(1))
+            .join(WORKER_2, SlotCount(1))
+            .inject_host_1_fault()
+            .inject_host_1_fault()
+            .inject_host_1_fault();
+        assert_eq!(harness.is_host_1_quarantined(), expects_quarantine);
     }
 }

@@ -1,99 +1,121 @@
-//! Tasks that are tried again, and the waits before that.
+//! Tests for the delay before a failed task is retried.
 
-use titan_proto::command::{CommandJob, Workdir};
+use titan_proto::command::{CommandJob, TaskWorkdir};
 
 use super::*;
-use crate::config::{Halt, HaltWhy};
 
-const SECOND: Duration = Duration::from_secs(1);
-
-fn job(retry_wait: Option<Duration>) -> JobSpec {
-    JobSpec { retries: 9, retry_wait, ..spec(1) }
+/// Returns a job with one task that has enough retries for every test.
+fn retrying_job(retry_delay: Option<Duration>) -> JobSpec {
+    JobSpec { retries: 9, retry_delay, ..test_job(Tasks(1)) }
 }
 
-/// Lets a task fail so many times. Returns the waits that are reported, and checks that they are kept.
-fn waits(spec: JobSpec, times: u32) -> Vec<Duration> {
-    let mut cluster = Cluster::new();
-    cluster.on(Event::Submit(vec![spec])).join(1, 1);
-    let fail_again = |number| {
-        cluster.ends(1, number, Outcome::failed("no"));
-        let wait = cluster.effects.iter().find_map(|effect| match effect {
-            Effect::Report(Report::AttemptFailed { wait, .. }) => Some(*wait),
+/// The number of times that a test fails a task.
+#[derive(Debug, Clone, Copy)]
+struct Failures(u32);
+
+/// Fails the job's task repeatedly and returns the reported retry delays. Asserts that each retry waits for its delay.
+fn retry_delays(job: JobSpec, Failures(failure_count): Failures) -> Vec<Duration> {
+    let mut harness = ManagerHarness::new();
+    harness.submit(job).join(WORKER_1, SlotCount(1));
+    let fail_and_await_retry = |number| {
+        harness.fail(WORKER_1, attempt(number), "no");
+        let delay = harness.effects.iter().find_map(|effect| match effect {
+            ManagerEffect::Report(ManagerReport::AttemptFailed { retry_after, .. }) => Some(*retry_after),
             _ => None,
         });
-        let wait = wait.expect("a failed try is told");
-        if !wait.is_zero() {
-            assert_eq!((cluster.starts().len(), cluster.manager.next_wake()), (0, Some(cluster.now + wait)));
-            cluster.now = cluster.now + wait;
-            cluster.hears(1);
+        let delay = delay.expect("the failed attempt should be reported");
+        if !delay.is_zero() {
+            assert_eq!(harness.assignments(), []);
+            assert_eq!(harness.manager.next_wakeup(), Some(harness.now + delay));
+            harness.advance_without_ticks(delay).heartbeat(WORKER_1);
         }
-        assert_eq!(cluster.starts(), [(1, number + 1, 0)], "it is tried when its wait is over, and not before");
-        wait
+        assert_eq!(
+            harness.assignments(),
+            [assignment(WORKER_1, attempt(number + 1), task(0))],
+            "the retry starts once its delay has elapsed"
+        );
+        delay
     };
-    (1..=times).map(fail_again).collect()
+    (1..=failure_count).map(fail_and_await_retry).collect()
 }
 
 #[test]
-fn each_wait_is_twice_as_long_up_to_a_bound() {
-    let seconds = |spans: &[u64]| spans.iter().map(|span| SECOND * *span as u32).collect::<Vec<_>>();
-    assert_eq!(waits(job(Some(SECOND * 50)), 5), seconds(&[50, 100, 200, 300, 300]));
-    assert_eq!(waits(job(Some(SECOND * 1_000)), 2), seconds(&[1_000, 1_000]), "what was asked for is never cut");
+fn retry_delay_doubles_up_to_limit() {
+    assert_eq!(retry_delays(retrying_job(Some(secs(50))), Failures(5)), [50, 100, 200, 300, 300].map(secs));
+    assert_eq!(
+        retry_delays(retrying_job(Some(secs(1_000))), Failures(2)),
+        [secs(1_000); 2],
+        "the limit never shortens the configured delay"
+    );
 }
 
 #[test]
-fn without_being_asked_only_what_could_not_begin_waits() {
+fn default_retry_delay_applies_only_to_spawn_failures() {
     let command = CommandJob {
         name: "test".into(),
         env: vec![],
         setup: None,
-        workdir: Workdir::Inherited,
+        workdir: TaskWorkdir::Inherited,
         timeout_ms: 0,
         kill_after_ms: 0,
         nice: 0,
         cpus: 0,
         memory_bytes: 0,
         resources: vec![],
-        captures: true,
+        captures_output: true,
         service: None,
-        needs: Vec::new(),
+        required_services: Vec::new(),
         setup_has_inputs: false,
         project: None,
         venv: None,
         gpu_thousandths: 0,
     };
-    let command = JobSpec { work: Work::Command(command), ..job(None) };
-    assert_eq!(waits(command.clone(), 3), [SECOND, SECOND * 2, SECOND * 4]);
-    assert_eq!(waits(JobSpec { retry_wait: Some(Duration::ZERO), ..command }, 2), [Duration::ZERO; 2]);
-    assert_eq!(waits(job(None), 2), [Duration::ZERO; 2], "a kernel has run");
+    let command_job = JobSpec { work: JobPayload::Command(command), ..retrying_job(None) };
+    // The harness reports failures without a process exit status, which for a command means that it was not spawned.
+    assert_eq!(retry_delays(command_job.clone(), Failures(3)), [1, 2, 4].map(secs));
+    assert_eq!(
+        retry_delays(JobSpec { retry_delay: Some(Duration::ZERO), ..command_job }, Failures(2)),
+        [Duration::ZERO; 2]
+    );
+    assert_eq!(retry_delays(retrying_job(None), Failures(2)), [Duration::ZERO; 2], "a kernel has no process to spawn");
 }
 
 #[test]
-fn others_have_the_slot_meanwhile_and_the_batch_waits() {
-    let mut cluster = Cluster::new();
-    cluster.on(Event::Submit(vec![JobSpec { retry_wait: Some(SECOND), ..spec(2) }])).join(1, 1);
-    cluster.begins(1, 1).ends(1, 1, Outcome::failed("no")).begins(1, 2).ends(1, 2, completed());
-    assert_eq!((cluster.verdict(), cluster.manager.waits().len()), (None, 1));
-    cluster.now = cluster.now + SECOND;
-    cluster.on(Event::Tick).ends(1, 3, completed());
-    assert_eq!(cluster.verdict(), verdict(End::Done, 2, 0, 0));
+fn retry_delay_frees_slot_and_keeps_batch_open() {
+    let mut harness = ManagerHarness::new();
+    harness.submit(JobSpec { retry_delay: Some(secs(1)), ..test_job(Tasks(2)) }).join(WORKER_1, SlotCount(1));
+    harness
+        .start(WORKER_1, attempt(1))
+        .fail(WORKER_1, attempt(1), "no")
+        .start(WORKER_1, attempt(2))
+        .complete(WORKER_1, attempt(2));
+    assert_eq!(harness.completion(), None);
+    assert_eq!(harness.manager.wait_reasons().len(), 1);
+    harness.advance_without_ticks(secs(1));
+    harness.handle(ManagerEvent::Tick).complete(WORKER_1, attempt(3));
+    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 2, ..DONE }));
 }
 
 #[test]
-fn whoever_cancels_or_halts_does_not_wait_for_the_next_try() {
-    let mut cluster = Cluster::new();
-    cluster.on(Event::Submit(vec![job(Some(SECOND))])).join(1, 1).ends(1, 1, Outcome::failed("no"));
-    cluster.on(Event::Cancel);
-    assert_eq!(cluster.verdict(), verdict(End::Cancelled, 0, 0, 1));
-    let halt = Some(Halt { now: false, why: HaltWhy::Completed(1) });
-    let mut cluster = Cluster::with(Config { halt, ..config() });
-    cluster.on(Event::Submit(vec![JobSpec { retry_wait: Some(SECOND), ..spec(2) }])).join(1, 2);
-    cluster.ends(1, 1, Outcome::failed("no")).ends(1, 2, completed());
-    assert_eq!(cluster.verdict(), verdict(End::Halted(true), 1, 0, 1));
+fn cancel_and_halt_do_not_wait_for_retry_delay() {
+    let mut harness = ManagerHarness::new();
+    harness.submit(retrying_job(Some(secs(1)))).join(WORKER_1, SlotCount(1)).fail(WORKER_1, attempt(1), "no");
+    harness.handle(ManagerEvent::Cancel);
+    assert_eq!(harness.completion(), Some(BatchCompletion { cancelled: 1, ..CANCELLED }));
+
+    let mut harness = ManagerHarness::with_config(halt_soon(HaltCondition::Completed(1)));
+    harness.submit(JobSpec { retry_delay: Some(secs(1)), ..test_job(Tasks(2)) }).join(WORKER_1, SlotCount(2));
+    harness.fail(WORKER_1, attempt(1), "no").complete(WORKER_1, attempt(2));
+    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 1, cancelled: 1, ..HALTED_WITH_SUCCESS }));
 }
 
 #[test]
-fn what_waits_when_the_last_host_goes_can_be_gone_on_with() {
-    let mut cluster = Cluster::new();
-    cluster.on(Event::Submit(vec![job(Some(SECOND))])).join(1, 1).ends(1, 1, Outcome::failed("no")).down(1);
-    assert_eq!(cluster.verdict(), verdict(End::NoWorkers, 0, 0, 1));
+fn losing_last_host_cancels_task_awaiting_retry() {
+    let mut harness = ManagerHarness::new();
+    harness
+        .submit(retrying_job(Some(secs(1))))
+        .join(WORKER_1, SlotCount(1))
+        .fail(WORKER_1, attempt(1), "no")
+        .mark_host_down(HOST_1);
+    assert_eq!(harness.completion(), Some(BatchCompletion { cancelled: 1, ..NO_WORKERS }));
 }

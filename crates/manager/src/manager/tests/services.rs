@@ -1,268 +1,361 @@
-//! Services: readiness, restarts, moves, and their end.
+//! Tests for the readiness, restarts, placement and shutdown of services.
+//!
+//! A *client* is a job or task that depends on a service.
 
-use titan_proto::service::Endpoint;
+use titan_proto::service::ServiceEndpoint;
 
 use super::*;
-use crate::event::Serves;
+use crate::event::ServiceSpec;
 
-/// A service with that many replicas, of which `enough` have to be ready.
-pub(super) fn service(name: &str, replicas: u32, enough: u32, after: Vec<Dependency>) -> JobSpec {
+/// The number of replicas of a service.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Replicas(pub(super) u32);
+
+/// The port on which a replica listens.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Port(pub(super) u16);
+
+/// Returns a stateless service that is available once one of its replicas is ready.
+pub(super) fn service(name: &str, Replicas(replica_count): Replicas) -> JobSpec {
     JobSpec {
         name: name.to_owned(),
-        service: Some(Serves { enough, ..Serves::default() }),
-        request: Request { is_beside: true, ..Request::default() },
-        rerun: if replicas == 1 { Rerun::Lost } else { Rerun::Unresponsive },
-        retry_wait: Some(Duration::from_secs(1)),
+        service: Some(ServiceSpec { min_ready: 1, ..ServiceSpec::default() }),
+        request: ResourceRequest { is_slotless: true, ..ResourceRequest::default() },
+        rerun: if replica_count == 1 { RerunPolicy::Lost } else { RerunPolicy::Unresponsive },
+        retry_delay: Some(secs(1)),
         priority: i32::MAX,
-        after,
-        ..spec(replicas)
+        ..test_job(Tasks(replica_count))
     }
 }
 
-pub(super) fn endpoint(port: u16) -> Endpoint {
-    Endpoint { address: [10, 0, 0, 1].into(), ports: vec![("sql".to_owned(), port)] }
+/// Returns a job without retries that depends on `service`.
+pub(super) fn client_job(tasks: Tasks, service: JobId) -> JobSpec {
+    JobSpec { dependencies: vec![after_job(service)], ..job_without_retries(tasks) }
 }
 
-pub(super) fn serving(service: &str, ports: &[u16]) -> ToAgent {
-    ToAgent::Serving { service: service.to_owned(), endpoints: ports.iter().map(|port| endpoint(*port)).collect() }
+pub(super) fn endpoint(Port(port): Port) -> ServiceEndpoint {
+    ServiceEndpoint { address: [10, 0, 0, 1].into(), ports: vec![("sql".to_owned(), port)] }
 }
 
-impl Cluster {
-    pub(super) fn ready(&mut self, worker: u32, number: u32, port: u16) -> &mut Self {
-        self.says(worker, ToManager::Ready { attempt: attempt(number), endpoint: endpoint(port) })
+/// Returns the message that announces the endpoints of a service's ready replicas.
+pub(super) fn endpoints_message(service: &str, ports: &[Port]) -> ToAgent {
+    ToAgent::ServiceEndpoints {
+        service: service.to_owned(),
+        endpoints: ports.iter().map(|port| endpoint(*port)).collect(),
+    }
+}
+
+impl ManagerHarness {
+    /// Reports that the attempt of a replica is ready and listens on `port`.
+    pub(super) fn mark_ready(&mut self, worker: WorkerId, attempt: AttemptId, port: Port) -> &mut Self {
+        self.receive(worker, ToManager::ReplicaReady { attempt, endpoint: endpoint(port) })
     }
 
-    pub(super) fn submit_all(&mut self, jobs: Vec<JobSpec>) -> &mut Self {
-        self.on(Event::Submit(jobs))
+    /// Returns true if the most recent effects ask the attempt of a replica to stop gracefully.
+    pub(super) fn has_sent_retire(&self, attempt: AttemptId) -> bool {
+        self.has_sent(&ToAgent::Retire { attempt })
     }
 }
 
-pub(super) fn needing(tasks: u32, service: u32) -> JobSpec {
-    JobSpec { after: after(service, false, false), retries: 0, ..spec(tasks) }
+#[test]
+fn service_starts_before_its_clients_and_stops_after_them() {
+    let mut harness = ManagerHarness::new();
+    harness.join(WORKER_1, SlotCount(1)).submit_all(vec![service("db", Replicas(1)), client_job(Tasks(1), JOB_0)]);
+    assert_eq!(harness.assigned_tasks(), [task(0)], "only the replica starts");
+    harness.start(WORKER_1, attempt(1));
+    assert_eq!(harness.assigned_tasks(), []);
+    harness.mark_ready(WORKER_1, attempt(1), Port(5432));
+    assert_eq!(harness.assigned_tasks(), [task_in(JOB_1, 0)]);
+    assert!(harness.has_sent(&endpoints_message("db", &[Port(5432)])));
+    harness.complete(WORKER_1, attempt(2));
+    assert!(harness.has_sent_retire(attempt(1)));
+    harness.complete(WORKER_1, attempt(1));
+    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 2, ..DONE }));
 }
 
 #[test]
-fn jobs_begin_when_their_service_is_ready_and_it_ends_after_them() {
-    let mut cluster = Cluster::new();
-    cluster.join(1, 1).submit_all(vec![service("db", 1, 1, vec![]), needing(1, 0)]);
-    assert_eq!(cluster.tasks_started(), [(0, 0)], "it takes no slot");
-    cluster.begins(1, 1);
-    assert_eq!(cluster.tasks_started(), []);
-    cluster.ready(1, 1, 5432);
-    assert_eq!(cluster.tasks_started(), [(1, 0)]);
-    assert!(cluster.sent(&serving("db", &[5432])));
-    cluster.ends(1, 2, completed());
-    assert!(cluster.sent(&ToAgent::Retire { attempt: attempt(1) }));
-    cluster.ends(1, 1, completed());
-    assert_eq!(cluster.verdict(), verdict(End::Done, 2, 0, 0));
+fn services_stop_in_reverse_dependency_order() {
+    let mut harness = ManagerHarness::new();
+    let web = JobSpec { dependencies: vec![after_job(JOB_0)], ..service("web", Replicas(1)) };
+    let jobs = vec![service("db", Replicas(1)), web, client_job(Tasks(1), JOB_1)];
+    harness
+        .join(WORKER_1, SlotCount(1))
+        .submit_all(jobs)
+        .mark_ready(WORKER_1, attempt(1), Port(1))
+        .mark_ready(WORKER_1, attempt(2), Port(2))
+        .complete(WORKER_1, attempt(3));
+    assert!(harness.has_sent_retire(attempt(2)));
+    assert!(!harness.has_sent_retire(attempt(1)));
+    harness.complete(WORKER_1, attempt(2));
+    assert!(harness.has_sent_retire(attempt(1)));
 }
 
 #[test]
-fn services_end_in_reverse_order() {
-    let mut cluster = Cluster::new();
-    let jobs = vec![service("db", 1, 1, vec![]), service("web", 1, 1, after(0, false, false)), needing(1, 1)];
-    cluster.join(1, 1).submit_all(jobs).ready(1, 1, 1).ready(1, 2, 2).ends(1, 3, completed());
-    assert!(cluster.sent(&ToAgent::Retire { attempt: attempt(2) }));
-    assert!(!cluster.sent(&ToAgent::Retire { attempt: attempt(1) }));
-    cluster.ends(1, 2, completed());
-    assert!(cluster.sent(&ToAgent::Retire { attempt: attempt(1) }));
+fn failed_service_restarts_while_client_tasks_wait() {
+    let mut harness = ManagerHarness::new();
+    harness
+        .join(WORKER_1, SlotCount(1))
+        .submit_all(vec![service("db", Replicas(1)), client_job(Tasks(2), JOB_0)])
+        .mark_ready(WORKER_1, attempt(1), Port(1));
+    harness.fail(WORKER_1, attempt(1), "exit 1");
+    assert!(harness.has_sent(&endpoints_message("db", &[])));
+    assert!(harness.has_sent(&ToAgent::Recall { attempt: attempt(3) }));
+    harness.confirm_recall(WORKER_1, attempt(3)).complete(WORKER_1, attempt(2));
+    assert_eq!(harness.assigned_tasks(), [], "no client task starts while the service is down");
+    harness.advance(secs(5));
+    harness.mark_ready(WORKER_1, attempt(4), Port(2));
+    assert!(harness.has_sent(&endpoints_message("db", &[Port(2)])));
+    assert_eq!(harness.assigned_tasks(), [task_in(JOB_1, 1)]);
 }
 
 #[test]
-fn a_service_that_ends_is_started_again_and_tasks_wait_for_it() {
-    let mut cluster = Cluster::new();
-    cluster.join(1, 1).submit_all(vec![service("db", 1, 1, vec![]), needing(2, 0)]).ready(1, 1, 1);
-    cluster.ends(1, 1, Outcome::failed("exit 1"));
-    assert!(cluster.sent(&serving("db", &[])) && cluster.sent(&ToAgent::Recall { attempt: attempt(3) }));
-    cluster.says(1, ToManager::Recalled { attempt: attempt(3) }).ends(1, 2, completed());
-    assert_eq!(cluster.tasks_started(), [], "nothing begins while it is down");
-    cluster.later(5);
-    cluster.ready(1, 4, 2);
-    assert!(cluster.sent(&serving("db", &[2])));
-    assert_eq!(cluster.tasks_started(), [(1, 1)]);
+fn wait_reasons_mention_down_service_only_for_pending_clients() {
+    let mut harness = ManagerHarness::new();
+    harness
+        .join(WORKER_1, SlotCount(1))
+        .submit_all(vec![service("db", Replicas(1)), client_job(Tasks(2), JOB_0)])
+        .mark_ready(WORKER_1, attempt(1), Port(1))
+        .start(WORKER_1, attempt(2));
+    harness.fail(WORKER_1, attempt(1), "exit 1").confirm_recall(WORKER_1, attempt(3));
+    let restart_reason = "db failed and is waiting to be restarted (see the service's 'restart' setting)";
+    assert_eq!(harness.manager.wait_reasons(), ["job is waiting for db, which is down", restart_reason]);
+    harness.handle(ManagerEvent::CancelTask { task: task_in(JOB_1, 1) });
+    assert_eq!(harness.manager.wait_reasons(), [restart_reason], "the remaining client task is already running");
 }
 
 #[test]
-fn only_what_waits_for_a_service_is_told_to_wait_for_it() {
-    let mut cluster = Cluster::new();
-    cluster.join(1, 1).submit_all(vec![service("db", 1, 1, vec![]), needing(2, 0)]).ready(1, 1, 1).begins(1, 2);
-    cluster.ends(1, 1, Outcome::failed("exit 1")).says(1, ToManager::Recalled { attempt: attempt(3) });
-    let restarts = "db failed and is waiting to be restarted (see the service's 'restart' setting)";
-    assert_eq!(cluster.manager.waits(), ["job is waiting for db, which is down", restarts]);
-    cluster.on(Event::CancelTask { task: TaskId { job: JobId(1), index: 1 } });
-    assert_eq!(cluster.manager.waits(), [restarts], "the other task runs");
-}
-
-#[test]
-fn what_needs_a_service_that_cannot_be_kept_up_fails_with_its_reason() {
-    let mut cluster = Cluster::new();
-    let jobs = vec![JobSpec { retries: 0, ..service("db", 1, 1, vec![]) }, needing(3, 0)];
-    cluster.join(1, 1).submit_all(jobs).ready(1, 1, 1).ends(1, 1, Outcome::failed("exit 1: no disk"));
-    let failed = |cluster: &Cluster| -> Vec<_> {
-        cluster.delivered().iter().map(|end| (end.state, end.reason.clone().unwrap())).collect()
+fn permanent_service_failure_fails_pending_clients_with_reason() {
+    let mut harness = ManagerHarness::new();
+    let jobs = vec![JobSpec { retries: 0, ..service("db", Replicas(1)) }, client_job(Tasks(3), JOB_0)];
+    harness.join(WORKER_1, SlotCount(1)).submit_all(jobs).mark_ready(WORKER_1, attempt(1), Port(1)).fail(
+        WORKER_1,
+        attempt(1),
+        "exit 1: no disk",
+    );
+    let states_and_reasons = |harness: &ManagerHarness| -> Vec<_> {
+        harness.delivered_outcomes().iter().map(|outcome| (outcome.state, outcome.reason.clone().unwrap())).collect()
     };
-    let because = vec![(Lifecycle::Failed, "service db failed permanently: exit 1: no disk".to_owned())];
-    assert_eq!(failed(&cluster)[1..], because);
-    cluster.says(1, ToManager::Recalled { attempt: attempt(3) });
-    assert_eq!(failed(&cluster), because);
-    // What ran already goes on.
-    cluster.ends(1, 2, completed());
-    assert_eq!(cluster.verdict(), verdict(End::Done, 1, 3, 0));
+    let client_failure = vec![(TaskLifecycle::Failed, "service db failed permanently: exit 1: no disk".to_owned())];
+    // The first outcome is that of the replica.
+    assert_eq!(states_and_reasons(&harness)[1..], client_failure);
+    harness.confirm_recall(WORKER_1, attempt(3));
+    assert_eq!(states_and_reasons(&harness), client_failure);
+    // The client task that was not recalled can still complete.
+    harness.complete(WORKER_1, attempt(2));
+    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 1, failed: 3, ..DONE }));
 }
 
 #[test]
-fn a_replica_that_was_ready_for_long_has_all_its_tries_again() {
-    let mut cluster = Cluster::new();
-    cluster.join(1, 1).submit_all(vec![JobSpec { retries: 1, ..service("db", 1, 1, vec![]) }]);
+fn replica_retries_reset_after_sustained_readiness() {
+    let mut harness = ManagerHarness::new();
+    harness.join(WORKER_1, SlotCount(1)).submit(JobSpec { retries: 1, ..service("db", Replicas(1)) });
     for number in 1..6 {
-        cluster.ready(1, number, 1).later_hearing(&[1], 60).ends(1, number, Outcome::failed("exit 1"));
-        assert_eq!(cluster.verdict(), None, "{number}");
-        cluster.later_hearing(&[1], 5);
+        harness.mark_ready(WORKER_1, attempt(number), Port(1)).advance_with_heartbeats(&[WORKER_1], secs(60)).fail(
+            WORKER_1,
+            attempt(number),
+            "exit 1",
+        );
+        assert_eq!(harness.completion(), None, "attempt {number}");
+        harness.advance_with_heartbeats(&[WORKER_1], secs(5));
     }
 }
 
 #[test]
-fn replicas_spread_and_a_few_may_be_enough() {
-    let mut cluster = Cluster::new();
-    cluster.join(1, 1).join(2, 1).submit_all(vec![service("web", 4, 2, vec![]), needing(1, 0)]);
-    let mut workers: Vec<u32> = cluster.starts().iter().map(|(worker, ..)| *worker).collect();
+fn replicas_spread_across_workers_and_min_ready_unblocks_clients() {
+    let mut harness = ManagerHarness::new();
+    let settings = ServiceSpec { min_ready: 2, ..ServiceSpec::default() };
+    let web = JobSpec { service: Some(settings), ..service("web", Replicas(4)) };
+    harness
+        .join(WORKER_1, SlotCount(1))
+        .join(WORKER_2, SlotCount(1))
+        .submit_all(vec![web, client_job(Tasks(1), JOB_0)]);
+    let mut workers = harness.assigned_workers();
     workers.sort_unstable();
-    assert_eq!(workers, [1, 1, 2, 2]);
-    let first = cluster.first_of(1).unwrap();
-    cluster.ready(1, first, 1);
-    assert_eq!(cluster.tasks_started(), []);
-    let second = cluster.first_of(2).unwrap();
-    cluster.ready(2, second, 2);
-    assert_eq!(cluster.tasks_started(), [(1, 0)]);
+    assert_eq!(workers, [WORKER_1, WORKER_1, WORKER_2, WORKER_2]);
+    let first_replica = harness.first_attempt_on(WORKER_1).unwrap();
+    harness.mark_ready(WORKER_1, first_replica, Port(1));
+    assert_eq!(harness.assigned_tasks(), []);
+    let second_replica = harness.first_attempt_on(WORKER_2).unwrap();
+    harness.mark_ready(WORKER_2, second_replica, Port(2));
+    assert_eq!(harness.assigned_tasks(), [task_in(JOB_1, 0)]);
 }
 
 #[test]
-fn a_lost_replica_moves_at_once_if_there_may_be_two_and_else_when_its_lease_is_over() {
-    for (replicas, seconds) in [(1, 70), (2, 0)] {
-        let mut cluster = Cluster::new();
-        cluster.join(1, 1).submit_all(vec![service("db", replicas, 1, vec![])]).join(2, 1).loses(1, false);
-        let moved = |cluster: &Cluster| cluster.starts().iter().any(|(worker, ..)| *worker == 2);
-        assert_eq!(moved(&cluster), seconds == 0, "{replicas}");
-        cluster.later_hearing(&[2], seconds);
-        assert!(cluster.manager.workers.attempts().values().any(|held| held.worker == WorkerId(2)), "{replicas}");
+fn lost_replica_waits_for_lease_only_if_single() {
+    for (replicas, delay) in [(Replicas(1), secs(70)), (Replicas(2), Duration::ZERO)] {
+        let mut harness = ManagerHarness::new();
+        harness
+            .join(WORKER_1, SlotCount(1))
+            .submit(service("db", replicas))
+            .join(WORKER_2, SlotCount(1))
+            .disconnect(WORKER_1);
+        let has_moved = harness.assigned_workers().contains(&WORKER_2);
+        assert_eq!(has_moved, delay.is_zero(), "{replicas:?}");
+        harness.advance_with_heartbeats(&[WORKER_2], delay);
+        assert!(harness.first_attempt_on(WORKER_2).is_some(), "{replicas:?}");
     }
 }
 
 #[test]
-fn services_alone_run_until_they_are_stopped() {
-    let mut cluster = Cluster::new();
-    let jobs = vec![service("db", 1, 1, vec![]), service("web", 1, 1, after(0, false, false))];
-    cluster.join(1, 1).submit_all(jobs).ready(1, 1, 1).ready(1, 2, 2).later_hearing(&[1], 600);
-    assert_eq!(cluster.verdict(), None);
-    cluster.on(Event::Cancel);
-    assert!(cluster.sent(&ToAgent::Retire { attempt: attempt(2) }), "gently");
-    cluster.ends(1, 2, completed()).ends(1, 1, completed());
-    assert_eq!(cluster.verdict(), verdict(End::Cancelled, 0, 0, 2), "they begin again with the batch");
+fn services_without_clients_run_until_cancelled() {
+    let mut harness = ManagerHarness::new();
+    let web = JobSpec { dependencies: vec![after_job(JOB_0)], ..service("web", Replicas(1)) };
+    let jobs = vec![service("db", Replicas(1)), web];
+    harness
+        .join(WORKER_1, SlotCount(1))
+        .submit_all(jobs)
+        .mark_ready(WORKER_1, attempt(1), Port(1))
+        .mark_ready(WORKER_1, attempt(2), Port(2))
+        .advance_with_heartbeats(&[WORKER_1], secs(600));
+    assert_eq!(harness.completion(), None);
+    harness.handle(ManagerEvent::Cancel);
+    assert!(harness.has_sent_retire(attempt(2)), "replicas are stopped gracefully");
+    harness.complete(WORKER_1, attempt(2)).complete(WORKER_1, attempt(1));
+    assert_eq!(
+        harness.completion(),
+        Some(BatchCompletion { cancelled: 2, ..CANCELLED }),
+        "the replicas count as cancelled, so that a resume restarts them"
+    );
 }
 
 #[test]
-fn a_service_that_ends_when_nothing_needs_it_is_completed_even_if_the_batch_stops_then() {
-    let mut cluster = Cluster::new();
-    cluster.join(1, 1).submit_all(vec![service("db", 1, 1, vec![]), needing(1, 0), spec(1)]).ready(1, 1, 1);
-    cluster.ends(1, 2, completed()).ends(1, 3, completed());
-    cluster.on(Event::Cancel).ends(1, 1, completed());
-    assert_eq!(cluster.verdict(), verdict(End::Cancelled, 3, 0, 0));
+fn retired_service_completes_even_if_batch_is_cancelled() {
+    let mut harness = ManagerHarness::new();
+    harness
+        .join(WORKER_1, SlotCount(1))
+        .submit_all(vec![service("db", Replicas(1)), client_job(Tasks(1), JOB_0), test_job(Tasks(1))])
+        .mark_ready(WORKER_1, attempt(1), Port(1));
+    harness.complete(WORKER_1, attempt(2)).complete(WORKER_1, attempt(3));
+    harness.handle(ManagerEvent::Cancel).complete(WORKER_1, attempt(1));
+    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 3, ..CANCELLED }));
 }
 
 #[test]
-fn what_a_stopped_service_keeps_comes_home() {
-    let mut cluster = Cluster::new();
-    let db = JobSpec { commits: true, ..service("db", 1, 1, vec![]) };
-    cluster.join(1, 1).submit_all(vec![db]).ready(1, 1, 1).on(Event::Cancel).ends(1, 1, completed());
-    assert!(cluster.effects.iter().any(|effect| matches!(effect, Effect::Commit { .. })));
+fn cancelled_service_commits_its_outputs() {
+    let mut harness = ManagerHarness::new();
+    let db = JobSpec { commits_outputs: true, ..service("db", Replicas(1)) };
+    harness
+        .join(WORKER_1, SlotCount(1))
+        .submit(db)
+        .mark_ready(WORKER_1, attempt(1), Port(1))
+        .handle(ManagerEvent::Cancel)
+        .complete(WORKER_1, attempt(1));
+    assert!(harness.effects.iter().any(|effect| matches!(effect, ManagerEffect::Commit { .. })));
 }
 
 #[test]
-fn a_service_that_is_down_when_nothing_needs_it_any_more_is_left_alone() {
-    let mut cluster = Cluster::new();
-    cluster.join(1, 1).submit_all(vec![service("db", 1, 1, vec![]), needing(1, 0)]).ready(1, 1, 1);
-    cluster.ends(1, 1, Outcome::failed("exit 1")).ends(1, 2, completed());
-    assert_eq!(cluster.verdict(), verdict(End::Done, 2, 0, 0));
+fn failed_service_is_not_restarted_once_unneeded() {
+    let mut harness = ManagerHarness::new();
+    harness
+        .join(WORKER_1, SlotCount(1))
+        .submit_all(vec![service("db", Replicas(1)), client_job(Tasks(1), JOB_0)])
+        .mark_ready(WORKER_1, attempt(1), Port(1));
+    harness.fail(WORKER_1, attempt(1), "exit 1").complete(WORKER_1, attempt(2));
+    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 2, ..DONE }));
 }
 
 #[test]
-fn jobs_without_services_do_not_wait_for_those_of_others() {
-    let mut cluster = Cluster::new();
-    cluster.join(1, 2).submit_all(vec![service("db", 1, 1, vec![]), needing(1, 0), spec(1)]);
-    assert_eq!(cluster.tasks_started(), [(0, 0), (2, 0)]);
-    cluster.ready(1, 1, 1).ends(1, 1, Outcome::failed("exit 1"));
-    cluster.submit_all(vec![]).ends(1, 2, completed());
-    assert_eq!(cluster.verdict(), None);
+fn unrelated_jobs_do_not_wait_for_service() {
+    let mut harness = ManagerHarness::new();
+    harness.join(WORKER_1, SlotCount(2)).submit_all(vec![
+        service("db", Replicas(1)),
+        client_job(Tasks(1), JOB_0),
+        test_job(Tasks(1)),
+    ]);
+    assert_eq!(harness.assigned_tasks(), [task(0), task_in(JOB_2, 0)]);
+    harness.mark_ready(WORKER_1, attempt(1), Port(1)).fail(WORKER_1, attempt(1), "exit 1");
+    harness.submit_all(vec![]).complete(WORKER_1, attempt(2));
+    assert_eq!(harness.completion(), None);
 }
 
 #[test]
-fn a_service_that_has_lost_what_tasks_had_put_into_it_is_not_started_again() {
-    let serves = Serves { enough: 1, is_stateful: true, ..Serves::default() };
-    let db = JobSpec { service: Some(serves), retries: 5, ..service("db", 1, 1, vec![]) };
-    for fills in [false, true] {
-        let mut cluster = Cluster::new();
-        cluster.join(1, 1).submit_all(vec![db.clone(), needing(2, 0)]);
-        if fills {
-            cluster.ready(1, 1, 1).ends(1, 2, completed());
+fn stateful_service_is_not_restarted_after_losing_data() {
+    let stateful = ServiceSpec { min_ready: 1, is_stateful: true, ..ServiceSpec::default() };
+    let db = JobSpec { service: Some(stateful), retries: 5, ..service("db", Replicas(1)) };
+    for has_stored_data in [false, true] {
+        let mut harness = ManagerHarness::new();
+        harness.join(WORKER_1, SlotCount(1)).submit_all(vec![db.clone(), client_job(Tasks(2), JOB_0)]);
+        if has_stored_data {
+            harness.mark_ready(WORKER_1, attempt(1), Port(1)).complete(WORKER_1, attempt(2));
         }
-        cluster.ends(1, 1, Outcome::failed("exit 1")).tasks_started();
-        cluster.later_hearing(&[1], 10);
-        if fills {
-            cluster.ends(1, 3, Outcome::failed("no db"));
+        harness.fail(WORKER_1, attempt(1), "exit 1");
+        harness.advance_with_heartbeats(&[WORKER_1], secs(10));
+        if has_stored_data {
+            harness.fail(WORKER_1, attempt(3), "no db");
         }
-        let is_over = cluster.verdict().is_some();
-        assert_eq!(is_over, fills, "nothing was lost before it was used");
-        let why = cluster.manager.service_failure(JobId(0)).unwrap();
-        assert_eq!(why.contains("the service lost the data that tasks had stored in it"), fills, "{why}");
+        let has_finished = harness.completion().is_some();
+        assert_eq!(has_finished, has_stored_data, "a service that no task has used yet can restart");
+        let reason = harness.manager.service_failure_reason(JOB_0).unwrap();
+        assert_eq!(
+            reason.contains("the service lost the data that tasks had stored in it"),
+            has_stored_data,
+            "{reason}"
+        );
     }
 }
 
 #[test]
-fn services_that_know_where_another_one_was_are_replaced_when_it_has_moved() {
-    let api = Serves { enough: 1, names: vec![JobId(0)], ..Serves::default() };
-    let api = JobSpec { service: Some(api), ..service("api", 1, 1, after(0, false, false)) };
-    let mut cluster = Cluster::new();
-    cluster.join(1, 1).submit_all(vec![service("db", 1, 1, vec![]), api]).ready(1, 1, 1).ready(1, 2, 2);
-    for (port, moves) in [(1, false), (5, true)] {
-        cluster.ends(1, if moves { 3 } else { 1 }, Outcome::failed("exit 1"));
-        cluster.later_hearing(&[1], 5);
-        cluster.ready(1, if moves { 4 } else { 3 }, port);
-        assert_eq!(cluster.sent(&ToAgent::Retire { attempt: attempt(2) }), moves, "it is at {port} now");
-    }
+fn service_restarts_when_referenced_endpoint_changes() {
+    let settings = ServiceSpec { min_ready: 1, referenced_services: vec![JOB_0], ..ServiceSpec::default() };
+    let api = JobSpec { service: Some(settings), dependencies: vec![after_job(JOB_0)], ..service("api", Replicas(1)) };
+    let mut harness = ManagerHarness::new();
+    harness
+        .join(WORKER_1, SlotCount(1))
+        .submit_all(vec![service("db", Replicas(1)), api])
+        .mark_ready(WORKER_1, attempt(1), Port(1))
+        .mark_ready(WORKER_1, attempt(2), Port(2));
+
+    // The database restarts on the same port.
+    harness.fail(WORKER_1, attempt(1), "exit 1").advance_with_heartbeats(&[WORKER_1], secs(5)).mark_ready(
+        WORKER_1,
+        attempt(3),
+        Port(1),
+    );
+    assert!(!harness.has_sent_retire(attempt(2)));
+
+    // The database restarts on another port.
+    harness.fail(WORKER_1, attempt(3), "exit 1").advance_with_heartbeats(&[WORKER_1], secs(5)).mark_ready(
+        WORKER_1,
+        attempt(4),
+        Port(5),
+    );
+    assert!(harness.has_sent_retire(attempt(2)));
 }
 
-/// Lets the first service run otherwise.
-fn changed(service: JobSpec) -> Event {
-    Event::Change { job: JobId(0), spec: Box::new(service) }
-}
-
-#[test]
-fn replicas_of_a_changed_service_are_replaced_one_after_another() {
-    let mut cluster = Cluster::new();
-    let web = service("web", 2, 1, vec![]);
-    cluster.join(1, 1).submit_all(vec![web.clone()]).ready(1, 1, 1).ready(1, 2, 2);
-    cluster.on(changed(web));
-    let told = |cluster: &Cluster, number| cluster.sent(&ToAgent::Retire { attempt: attempt(number) });
-    assert!(told(&cluster, 1) && !told(&cluster, 2));
-    cluster.ends(1, 1, completed());
-    assert_eq!(cluster.tasks_started(), [(0, 0)], "it starts again at once");
-    assert!(!told(&cluster, 2), "nobody would serve");
-    cluster.ready(1, 3, 3);
-    assert!(told(&cluster, 2));
-    cluster.ends(1, 2, Outcome::failed("exit 143")).ready(1, 4, 4);
-    cluster.later(5);
-    assert!(!told(&cluster, 3) && !told(&cluster, 4), "all is as it should be");
+/// Returns the event that starts a rolling update of the first job.
+fn update_event(service: JobSpec) -> ManagerEvent {
+    ManagerEvent::UpdateService { job: JOB_0, spec: Box::new(service) }
 }
 
 #[test]
-fn a_changed_service_is_tried_anew_at_once_if_it_was_broken() {
-    let mut cluster = Cluster::new();
-    let broken = JobSpec { retry_wait: Some(Duration::from_secs(5)), retries: 1, ..service("db", 1, 1, vec![]) };
-    cluster.join(1, 1).submit_all(vec![broken.clone()]).ends(1, 1, Outcome::failed("exit 1"));
-    cluster.tasks_started();
-    cluster.on(changed(broken));
-    assert_eq!(cluster.tasks_started(), [(0, 0)]);
-    cluster.ends(1, 2, Outcome::failed("exit 1"));
-    cluster.later(5);
-    assert_eq!(cluster.tasks_started(), [(0, 0)], "what failed before isn't counted");
+fn update_replaces_replicas_one_at_a_time() {
+    let mut harness = ManagerHarness::new();
+    let web = service("web", Replicas(2));
+    harness.join(WORKER_1, SlotCount(1)).submit(web.clone()).mark_ready(WORKER_1, attempt(1), Port(1)).mark_ready(
+        WORKER_1,
+        attempt(2),
+        Port(2),
+    );
+    harness.handle(update_event(web));
+    assert!(harness.has_sent_retire(attempt(1)) && !harness.has_sent_retire(attempt(2)));
+    harness.complete(WORKER_1, attempt(1));
+    assert_eq!(harness.assigned_tasks(), [task(0)], "the retired replica restarts immediately");
+    assert!(!harness.has_sent_retire(attempt(2)), "the only ready replica must keep running");
+    harness.mark_ready(WORKER_1, attempt(3), Port(3));
+    assert!(harness.has_sent_retire(attempt(2)));
+    harness.fail(WORKER_1, attempt(2), "exit 143").mark_ready(WORKER_1, attempt(4), Port(4));
+    harness.advance(secs(5));
+    assert!(!harness.has_sent_retire(attempt(3)) && !harness.has_sent_retire(attempt(4)), "the update is complete");
+}
+
+#[test]
+fn update_restarts_failed_service_immediately_and_resets_retries() {
+    let mut harness = ManagerHarness::new();
+    let db = JobSpec { retry_delay: Some(secs(5)), retries: 1, ..service("db", Replicas(1)) };
+    harness.join(WORKER_1, SlotCount(1)).submit(db.clone()).fail(WORKER_1, attempt(1), "exit 1");
+    harness.handle(update_event(db));
+    assert_eq!(harness.assigned_tasks(), [task(0)]);
+    harness.fail(WORKER_1, attempt(2), "exit 1");
+    harness.advance(secs(5));
+    assert_eq!(harness.assigned_tasks(), [task(0)], "failures before the update do not count");
 }

@@ -1,58 +1,69 @@
-//! Second attempts at the tail.
+//! Tests for speculative attempts, which duplicate the slowest tasks at the end of a batch.
 
 use super::*;
 
-/// Two workers of a slot each; three tasks of a second are done, and the fourth has run for so many seconds.
-fn tail(config: Config, spec: JobSpec, seconds: u64) -> Cluster {
-    let mut cluster = Cluster::with(config);
-    // Tasks that ask for memory aren't queued ahead.
-    let request = Request { memory_bytes: 1, ..Request::default() };
-    cluster.on(Event::Submit(vec![JobSpec { request, ..spec }])).join(1, 1).join(2, 1);
-    for number in [1, 3, 4] {
-        cluster.begins(1, number);
-        cluster.now = cluster.now + Duration::from_secs(1);
-        cluster.begins(2, 2).ends(1, number, completed());
+/// Runs `job` on two single-slot workers until task 1 is a straggler, and then sends a tick.
+///
+/// Worker 1 completes three tasks in one second each. Attempt 2 of task 1 keeps running on worker 2 for ten more
+/// seconds.
+fn run_until_straggler(config: ManagerConfig, job: JobSpec) -> ManagerHarness {
+    let mut harness = ManagerHarness::with_config(config);
+    // Requesting memory prevents tasks from being queued on a busy worker.
+    let request = ResourceRequest { memory_bytes: 1, ..ResourceRequest::default() };
+    harness.submit(JobSpec { request, ..job }).join(WORKER_1, SlotCount(1)).join(WORKER_2, SlotCount(1));
+    for quick_attempt in [attempt(1), attempt(3), attempt(4)] {
+        harness.start(WORKER_1, quick_attempt).advance_without_ticks(secs(1));
+        harness.start(WORKER_2, attempt(2)).complete(WORKER_1, quick_attempt);
     }
-    cluster.effects.clear();
-    cluster.now = cluster.now + Duration::from_secs(seconds);
-    cluster.on(Event::Tick);
-    cluster
+    harness.advance_without_ticks(secs(10)).handle(ManagerEvent::Tick);
+    harness
+}
+
+/// Asserts that the only new assignment duplicates task 1 on worker 1, and returns its attempt.
+fn expect_speculative_attempt(harness: &ManagerHarness) -> AttemptId {
+    let [assignment] = harness.assignments()[..] else { panic!("{:?}", harness.effects) };
+    assert_eq!((assignment.worker, assignment.task), (WORKER_1, task(1)));
+    assignment.attempt
 }
 
 #[test]
-fn an_idle_slot_tries_what_takes_twice_as_long_as_the_others() {
-    let mut cluster = tail(config(), spec(4), 10);
-    let [(1, number, 1)] = cluster.starts()[..] else { panic!("{:?}", cluster.effects) };
-    cluster.on(Event::Tick);
-    assert_eq!(cluster.starts(), [], "not a third time");
-    cluster.begins(1, number).ends(1, number, completed());
-    assert!(cluster.sent(&ToAgent::Cancel { attempt: attempt(2) }), "{:?}", cluster.effects);
-    assert_eq!(cluster.verdict(), verdict(End::Done, 4, 0, 0));
+fn straggler_gets_speculative_attempt_in_idle_slot() {
+    let mut harness = run_until_straggler(test_config(), test_job(Tasks(4)));
+    let speculative_attempt = expect_speculative_attempt(&harness);
+    harness.handle(ManagerEvent::Tick);
+    assert_eq!(harness.assignments(), [], "the task gets no third attempt");
+    harness.start(WORKER_1, speculative_attempt).complete(WORKER_1, speculative_attempt);
+    assert!(harness.has_sent(&ToAgent::Cancel { attempt: attempt(2) }), "{:?}", harness.effects);
+    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 4, ..DONE }));
 }
 
 #[test]
-fn nothing_is_tried_twice_that_may_not_be_is_quick_or_is_not_to_be() {
-    assert_eq!(tail(config(), JobSpec { rerun: Rerun::Lost, ..spec(4) }, 10).starts(), []);
-    assert_eq!(tail(config(), spec(5), 10).starts(), [], "the fifth, which waited, runs there");
-    assert_eq!(tail(Config { speculates: false, ..config() }, spec(4), 10).starts(), []);
-    assert_eq!(tail(Config { start_delay: Duration::from_secs(1), ..config() }, spec(4), 10).starts(), []);
+fn speculation_requires_overlap_idle_slot_and_permitting_config() {
+    assert_eq!(run_until_straggler(test_config(), fenced_job(Tasks(4))).assignments(), []);
+    // The fifth task occupies the slot of worker 1.
+    assert_eq!(run_until_straggler(test_config(), test_job(Tasks(5))).assignments(), []);
+    let no_speculation = ManagerConfig { speculates: false, ..test_config() };
+    assert_eq!(run_until_straggler(no_speculation, test_job(Tasks(4))).assignments(), []);
+    let delayed_starts = ManagerConfig { start_delay: secs(1), ..test_config() };
+    assert_eq!(run_until_straggler(delayed_starts, test_job(Tasks(4))).assignments(), []);
 }
 
 #[test]
-fn a_second_attempt_that_fails_does_no_harm_to_the_first() {
-    let mut cluster = tail(config(), JobSpec { retries: 0, ..spec(4) }, 10);
-    let [(1, number, 1)] = cluster.starts()[..] else { panic!("{:?}", cluster.effects) };
-    cluster.begins(1, number).ends(1, number, Outcome::failed("exit 1"));
-    assert_eq!((cluster.delivered().len(), cluster.verdict()), (0, None));
-    cluster.on(Event::Tick);
-    assert_eq!(cluster.starts(), [], "it isn't tried there again");
-    cluster.ends(2, 2, completed());
-    assert_eq!(cluster.verdict(), verdict(End::Done, 4, 0, 0));
+fn failed_speculative_attempt_does_not_affect_original() {
+    let mut harness = run_until_straggler(test_config(), job_without_retries(Tasks(4)));
+    let speculative_attempt = expect_speculative_attempt(&harness);
+    harness.start(WORKER_1, speculative_attempt).fail(WORKER_1, speculative_attempt, "exit 1");
+    assert!(harness.delivered_outcomes().is_empty());
+    assert_eq!(harness.completion(), None);
+    harness.handle(ManagerEvent::Tick);
+    assert_eq!(harness.assignments(), [], "worker 1 gets no further attempt of the task");
+    harness.complete(WORKER_2, attempt(2));
+    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 4, ..DONE }));
 }
 
 #[test]
-fn the_first_attempt_that_fails_counts_whatever_runs_beside_it() {
-    let mut cluster = tail(config(), JobSpec { retries: 0, ..spec(4) }, 10);
-    cluster.ends(2, 2, Outcome::failed("exit 1"));
-    assert_eq!(cluster.delivered().len(), 1);
+fn failure_of_original_attempt_counts_despite_speculation() {
+    let mut harness = run_until_straggler(test_config(), job_without_retries(Tasks(4)));
+    harness.fail(WORKER_2, attempt(2), "exit 1");
+    assert_eq!(harness.delivered_outcomes().len(), 1);
 }

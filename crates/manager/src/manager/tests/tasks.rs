@@ -1,217 +1,272 @@
-//! A task's way: placement, queues, outcomes, retries.
+//! Tests for the lifecycle of a task: placement, queuing, outcomes and retries.
 
 use super::*;
-use crate::state::retries::MAX_MOVES;
+use crate::state::retries::MAX_INPUT_CHANGES;
 
 #[test]
-fn a_task_goes_through_its_whole_life() {
-    let mut cluster = Cluster::new();
-    cluster.submit(1);
-    assert_eq!(cluster.manager.lifecycle(task(0)), Lifecycle::Pending);
-    cluster.join(1, 1);
-    assert_eq!(cluster.manager.lifecycle(task(0)), Lifecycle::Scheduled);
-    cluster.begins(1, 1);
-    assert_eq!(cluster.manager.lifecycle(task(0)), Lifecycle::Running);
-    cluster.ends(1, 1, completed());
-    assert_eq!(cluster.manager.lifecycle(task(0)), Lifecycle::Completed);
-    assert_eq!(cluster.verdict(), verdict(End::Done, 1, 0, 0));
+fn task_goes_from_pending_to_completed() {
+    let mut harness = ManagerHarness::new();
+    harness.submit_tasks(1);
+    assert_eq!(harness.manager.lifecycle(task(0)), TaskLifecycle::Pending);
+    harness.join(WORKER_1, SlotCount(1));
+    assert_eq!(harness.manager.lifecycle(task(0)), TaskLifecycle::Scheduled);
+    harness.start(WORKER_1, attempt(1));
+    assert_eq!(harness.manager.lifecycle(task(0)), TaskLifecycle::Running);
+    harness.complete(WORKER_1, attempt(1));
+    assert_eq!(harness.manager.lifecycle(task(0)), TaskLifecycle::Completed);
+    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 1, ..DONE }));
 }
 
 #[test]
-fn an_outcome_is_recorded_before_it_is_acknowledged_and_delivered() {
-    let mut cluster = Cluster::new();
-    cluster.submit(1).join(1, 1).ends(1, 1, completed());
-    let place = |wanted: fn(&Effect) -> bool| cluster.effects.iter().position(wanted).unwrap();
-    let keep = place(|effect| matches!(effect, Effect::Keep { .. }));
-    let record = place(|effect| matches!(effect, Effect::Record(Record::Ended { .. })));
-    let deliver = place(|effect| matches!(effect, Effect::Deliver { .. }));
-    let acknowledge = place(|effect| matches!(effect, Effect::Send { message: ToAgent::Acknowledge { .. }, .. }));
-    assert!(keep < record && record < deliver && record < acknowledge);
+fn outcome_is_journaled_before_acknowledgment_and_delivery() {
+    let mut harness = ManagerHarness::new();
+    harness.submit_tasks(1).join(WORKER_1, SlotCount(1)).complete(WORKER_1, attempt(1));
+    let index_of = |predicate: fn(&ManagerEffect) -> bool| harness.effects.iter().position(predicate).unwrap();
+    let accept_index = index_of(|effect| matches!(effect, ManagerEffect::AcceptResult { .. }));
+    let record_index = index_of(|effect| matches!(effect, ManagerEffect::Record(ManagerRecord::TaskFinished { .. })));
+    let deliver_index = index_of(|effect| matches!(effect, ManagerEffect::Deliver { .. }));
+    let acknowledge_index =
+        index_of(|effect| matches!(effect, ManagerEffect::Send { message: ToAgent::Acknowledge { .. }, .. }));
+    assert!(accept_index < record_index && record_index < deliver_index && record_index < acknowledge_index);
 }
 
 #[test]
 fn free_slots_are_filled_before_queues() {
-    let mut cluster = Cluster::new();
-    cluster.starting(1).starting(2).join(1, 2).join(2, 1).submit(9);
-    let starts = cluster.starts();
-    let mut first: Vec<u32> = starts[..3].iter().map(|start| start.0).collect();
-    first.sort_unstable();
-    assert_eq!(first, [1, 1, 2]);
-    let held = |number| starts.iter().filter(|start| start.0 == number).count();
-    assert_eq!((held(1), held(2)), (4, 2), "a queue is at most as long as the slots are many");
+    let mut harness = ManagerHarness::new();
+    harness
+        .launch_host(HOST_1)
+        .launch_host(HOST_2)
+        .join(WORKER_1, SlotCount(2))
+        .join(WORKER_2, SlotCount(1))
+        .submit_tasks(9);
+    let workers = harness.assigned_workers();
+    let mut first_three_workers = workers[..3].to_vec();
+    first_three_workers.sort_unstable();
+    assert_eq!(first_three_workers, [WORKER_1, WORKER_1, WORKER_2]);
+    // Each worker also queues one attempt per slot.
+    let assignment_count = |worker| workers.iter().filter(|&&other| other == worker).count();
+    assert_eq!(assignment_count(WORKER_1), 4);
+    assert_eq!(assignment_count(WORKER_2), 2);
 }
 
 #[test]
-fn a_queue_is_no_longer_than_a_fair_share_of_what_waits() {
-    let mut cluster = Cluster::new();
+fn worker_queue_is_limited_to_fair_share() {
+    let mut harness = ManagerHarness::new();
     for host in 1..=4 {
-        cluster.starting(host);
+        harness.launch_host(HostId(host));
     }
-    cluster.submit(8).join(1, 4);
-    assert_eq!(cluster.starts().len(), 5, "4 run, and of the 4 that wait one is a fair share");
+    harness.submit_tasks(8).join(WORKER_1, SlotCount(4));
+    // Four tasks fill the slots. The other four are shared among four hosts, so the worker queues only one.
+    assert_eq!(harness.assignments().len(), 5);
 }
 
 #[test]
-fn an_idle_worker_gets_what_another_has_not_begun() {
-    let mut cluster = Cluster::new();
-    cluster.submit(6).join(1, 3).ends(1, 1, completed()).ends(1, 2, completed());
-    assert_eq!(cluster.manager.counts().scheduled, 4, "three can run and one waits in line");
-    cluster.join(2, 1);
-    assert!(cluster.sent(&ToAgent::Recall { attempt: attempt(6) }));
-    cluster.says(1, ToManager::Recalled { attempt: attempt(6) });
-    assert_eq!(cluster.starts(), [(2, 7, 5)]);
+fn idle_worker_takes_over_queued_attempt() {
+    let mut harness = ManagerHarness::new();
+    harness.submit_tasks(6).join(WORKER_1, SlotCount(3)).complete(WORKER_1, attempt(1)).complete(WORKER_1, attempt(2));
+    assert_eq!(harness.manager.counts().scheduled, 4, "three tasks fill the slots and one is queued");
+    harness.join(WORKER_2, SlotCount(1));
+    assert!(harness.has_sent(&ToAgent::Recall { attempt: attempt(6) }));
+    harness.confirm_recall(WORKER_1, attempt(6));
+    assert_eq!(harness.assignments(), [assignment(WORKER_2, attempt(7), task(5))]);
 }
 
 #[test]
-fn what_already_runs_is_left_where_it_is() {
-    let mut cluster = Cluster::new();
-    cluster.submit(2).join(1, 1).join(2, 1);
-    assert!(cluster.sent(&ToAgent::Recall { attempt: attempt(2) }));
-    cluster.begins(1, 2).says(1, ToManager::AlreadyStarted { attempt: attempt(2) });
-    assert_eq!(cluster.starts(), []);
-    assert_eq!(cluster.manager.lifecycle(task(1)), Lifecycle::Running);
+fn recall_leaves_started_attempt_on_its_worker() {
+    let mut harness = ManagerHarness::new();
+    harness.submit_tasks(2).join(WORKER_1, SlotCount(1)).join(WORKER_2, SlotCount(1));
+    assert!(harness.has_sent(&ToAgent::Recall { attempt: attempt(2) }));
+    harness.start(WORKER_1, attempt(2)).receive(WORKER_1, ToManager::AlreadyStarted { attempt: attempt(2) });
+    assert_eq!(harness.assignments(), []);
+    assert_eq!(harness.manager.lifecycle(task(1)), TaskLifecycle::Running);
 }
 
 #[test]
-fn a_failed_attempt_is_tried_again_elsewhere_until_its_retries_are_used_up() {
-    let mut cluster = Cluster::new();
-    cluster.submit(1).join(1, 1).join(2, 1).ends(1, 1, Outcome::failed("no"));
-    assert_eq!(cluster.starts(), [(2, 2, 0)]);
-    cluster.ends(2, 2, Outcome::failed("no"));
-    assert_eq!(cluster.starts(), [(1, 3, 0)]);
-    cluster.ends(1, 3, Outcome::failed("never"));
-    assert_eq!(cluster.verdict(), verdict(End::Done, 0, 1, 0));
-    let end = cluster.delivered()[0];
-    assert_eq!((end.state, end.attempt, end.attempts), (Lifecycle::Failed, Some(attempt(3)), 3));
-    assert_eq!((end.host, end.has_result, end.reason.as_deref()), (Some(HostId(1)), false, Some("never")));
+fn failed_task_is_retried_elsewhere_until_retries_run_out() {
+    let mut harness = ManagerHarness::new();
+    harness.submit_tasks(1).join(WORKER_1, SlotCount(1)).join(WORKER_2, SlotCount(1)).fail(WORKER_1, attempt(1), "no");
+    assert_eq!(harness.assignments(), [assignment(WORKER_2, attempt(2), task(0))]);
+    harness.fail(WORKER_2, attempt(2), "no");
+    assert_eq!(harness.assignments(), [assignment(WORKER_1, attempt(3), task(0))]);
+    harness.fail(WORKER_1, attempt(3), "never");
+    assert_eq!(harness.completion(), Some(BatchCompletion { failed: 1, ..DONE }));
+    let outcome = harness.delivered_outcomes()[0];
+    assert_eq!(outcome.state, TaskLifecycle::Failed);
+    assert_eq!(outcome.attempt, Some(attempt(3)));
+    assert_eq!(outcome.attempt_count, 3);
+    assert_eq!(outcome.host, Some(HOST_1));
+    assert_eq!(outcome.reason.as_deref(), Some("never"));
+    assert!(!outcome.has_result);
 }
 
 #[test]
-fn a_job_that_comes_after_the_cancel_is_cancelled() {
-    let mut cluster = Cluster::new();
-    cluster.submit(1).join(1, 1).on(Event::Cancel).submit(2).ends(1, 1, Outcome::Cancelled);
-    assert_eq!(cluster.verdict(), verdict(End::Cancelled, 0, 0, 3));
+fn job_submitted_after_cancel_is_cancelled() {
+    let mut harness = ManagerHarness::new();
+    harness.submit_tasks(1).join(WORKER_1, SlotCount(1)).handle(ManagerEvent::Cancel).submit_tasks(2).finish(
+        WORKER_1,
+        attempt(1),
+        AttemptOutcome::Cancelled,
+    );
+    assert_eq!(harness.completion(), Some(BatchCompletion { cancelled: 3, ..CANCELLED }));
 }
 
 #[test]
-fn cancel_keeps_outcomes_that_are_in_and_ends_when_the_workers_have_stopped() {
-    let mut cluster = Cluster::new();
-    cluster.submit(5).join(1, 2).on(Event::Cancel);
-    assert!(cluster.sent(&ToAgent::Cancel { attempt: attempt(1) }));
-    cluster.ends(1, 1, completed());
+fn cancel_keeps_completed_results_and_waits_for_attempts() {
+    let mut harness = ManagerHarness::new();
+    harness.submit_tasks(5).join(WORKER_1, SlotCount(2)).handle(ManagerEvent::Cancel);
+    assert!(harness.has_sent(&ToAgent::Cancel { attempt: attempt(1) }));
+    harness.complete(WORKER_1, attempt(1));
     for number in 2..=4 {
-        assert_eq!(cluster.verdict(), None);
-        cluster.ends(1, number, Outcome::Cancelled);
+        assert_eq!(harness.completion(), None);
+        harness.finish(WORKER_1, attempt(number), AttemptOutcome::Cancelled);
     }
-    assert_eq!(cluster.verdict(), verdict(End::Cancelled, 1, 0, 4));
+    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 1, cancelled: 4, ..CANCELLED }));
 }
 
 #[test]
-fn a_job_grows_until_it_is_closed() {
-    let mut cluster = Cluster::new();
-    cluster.on(Event::Submit(vec![JobSpec { closed: false, ..spec(1) }])).join(1, 1).ends(1, 1, completed());
-    assert_eq!(cluster.verdict(), None);
-    cluster.on(Event::Grow { job: JobId(0), tasks: 1 });
-    assert_eq!(cluster.starts(), [(1, 2, 1)]);
-    cluster.on(Event::Close { job: JobId(0) }).ends(1, 2, completed());
-    assert_eq!(cluster.verdict().map(|verdict| verdict.completed), Some(2));
+fn open_job_grows_until_closed() {
+    let mut harness = ManagerHarness::new();
+    harness.submit(open_job(Tasks(1))).join(WORKER_1, SlotCount(1)).complete(WORKER_1, attempt(1));
+    assert_eq!(harness.completion(), None);
+    harness.handle(ManagerEvent::Grow { job: JOB_0, new_tasks: 1 });
+    assert_eq!(harness.assignments(), [assignment(WORKER_1, attempt(2), task(1))]);
+    harness.handle(ManagerEvent::Close { job: JOB_0 }).complete(WORKER_1, attempt(2));
+    assert_eq!(harness.completion().map(|completion| completion.completed), Some(2));
 }
 
 #[test]
-fn the_policy_that_was_asked_for_picks_the_workers() {
-    for (policy, picked) in [(PolicyKind::RoundRobin, [1, 2, 1]), (PolicyKind::BinPacking, [2, 2, 1])] {
-        let mut cluster = Cluster::with(Config { policy, ..config() });
-        cluster.join(1, 4).join(2, 2).submit(3);
-        assert_eq!(cluster.starts().iter().map(|start| start.0).collect::<Vec<_>>(), picked, "{policy:?}");
+fn configured_placement_policy_selects_workers() {
+    let cases = [
+        (PlacementPolicy::RoundRobin, [WORKER_1, WORKER_2, WORKER_1]),
+        (PlacementPolicy::BinPacking, [WORKER_2, WORKER_2, WORKER_1]),
+    ];
+    for (policy, expected_workers) in cases {
+        let mut harness = ManagerHarness::with_config(ManagerConfig { policy, ..test_config() });
+        harness.join(WORKER_1, SlotCount(4)).join(WORKER_2, SlotCount(2)).submit_tasks(3);
+        assert_eq!(harness.assigned_workers(), expected_workers, "{policy:?}");
     }
 }
 
 #[test]
-fn a_million_tasks_are_small() {
-    let mut cluster = Cluster::new();
-    cluster.manager.handle(cluster.now, Event::Submit(vec![spec(1_000_000)]), &mut cluster.effects);
+fn task_state_is_compact_enough_for_million_tasks() {
+    let mut harness = ManagerHarness::new();
+    harness.handle_unchecked(ManagerEvent::Submit(vec![test_job(Tasks(1_000_000))]));
     assert!(size_of::<Task>() <= 40, "{}", size_of::<Task>());
-    assert_eq!(cluster.manager.counts().total, 1_000_000);
+    assert_eq!(harness.manager.counts().total, 1_000_000);
 }
 
 #[test]
-fn what_runs_cannot_be_given_back() {
-    let mut cluster = Cluster::new();
-    cluster.submit(1).join(1, 1).join(2, 1).begins(1, 1);
-    cluster.says(1, ToManager::Recalled { attempt: attempt(1) });
-    assert_eq!(cluster.starts(), []);
-    assert_eq!(cluster.manager.lifecycle(task(0)), Lifecycle::Running);
+fn recalled_message_is_ignored_for_running_attempt() {
+    let mut harness = ManagerHarness::new();
+    harness.submit_tasks(1).join(WORKER_1, SlotCount(1)).join(WORKER_2, SlotCount(1)).start(WORKER_1, attempt(1));
+    harness.confirm_recall(WORKER_1, attempt(1));
+    assert_eq!(harness.assignments(), []);
+    assert_eq!(harness.manager.lifecycle(task(0)), TaskLifecycle::Running);
 }
 
 #[test]
-fn what_runs_cannot_be_given_back_when_another_attempt_has_won() {
-    let mut cluster = Cluster::new();
-    cluster.on(Event::Submit(vec![JobSpec { closed: false, ..spec(1) }])).join(1, 1).begins(1, 1).join(2, 1);
-    cluster.later_hearing(&[2], 30).begins(2, 2).ends(2, 2, completed());
-    assert!(cluster.sent(&ToAgent::Cancel { attempt: attempt(1) }), "{:?}", cluster.effects);
-    cluster.says(1, ToManager::Recalled { attempt: attempt(1) });
-    assert_eq!(cluster.first_of(1), Some(1), "it takes room there until it has stopped");
+fn recalled_message_is_ignored_for_superseded_running_attempt() {
+    let mut harness = ManagerHarness::new();
+    harness
+        .submit(open_job(Tasks(1)))
+        .join(WORKER_1, SlotCount(1))
+        .start(WORKER_1, attempt(1))
+        .join(WORKER_2, SlotCount(1));
+    harness.advance_with_heartbeats(&[WORKER_2], secs(30)).start(WORKER_2, attempt(2)).complete(WORKER_2, attempt(2));
+    assert!(harness.has_sent(&ToAgent::Cancel { attempt: attempt(1) }), "{:?}", harness.effects);
+    harness.confirm_recall(WORKER_1, attempt(1));
+    assert_eq!(
+        harness.first_attempt_on(WORKER_1),
+        Some(attempt(1)),
+        "the attempt occupies its slot until it has stopped"
+    );
 }
 
 #[test]
-fn a_failure_for_good_keeps_what_its_last_attempt_wrote() {
-    let failed = || {
-        let result = Some(ResultSummary { bytes: 1, crc: 2, compute_us: 3 });
-        Outcome::Failed { reason: "exit 3".into(), fault: Fault::Task, result }
+fn permanent_failure_keeps_result_of_last_attempt() {
+    let failure_with_result = || {
+        let result = Some(RESULT_SUMMARY);
+        AttemptOutcome::Failed { reason: "exit 3".into(), cause: FailureCause::Task, result }
     };
-    let mut cluster = Cluster::new();
-    cluster.on(Event::Submit(vec![JobSpec { retries: 1, ..spec(1) }])).join(1, 1).ends(1, 1, failed());
-    assert!(cluster.effects.contains(&Effect::Discard { attempt: attempt(1) }), "another try follows");
-    cluster.ends(1, 2, failed());
-    let place = |wanted: fn(&Effect) -> bool| cluster.effects.iter().position(wanted).unwrap();
-    let keep = place(|effect| matches!(effect, Effect::Keep { .. }));
-    assert!(keep < place(|effect| matches!(effect, Effect::Record(_))));
-    let end = cluster.delivered()[0];
-    assert_eq!((end.has_result, end.attempt, end.state), (true, Some(attempt(2)), Lifecycle::Failed));
+    let mut harness = ManagerHarness::new();
+    harness.submit(JobSpec { retries: 1, ..test_job(Tasks(1)) }).join(WORKER_1, SlotCount(1)).finish(
+        WORKER_1,
+        attempt(1),
+        failure_with_result(),
+    );
+    assert!(
+        harness.effects.contains(&ManagerEffect::DiscardResult { attempt: attempt(1) }),
+        "the result is discarded because a retry follows"
+    );
+    harness.finish(WORKER_1, attempt(2), failure_with_result());
+    let index_of = |predicate: fn(&ManagerEffect) -> bool| harness.effects.iter().position(predicate).unwrap();
+    let accept_index = index_of(|effect| matches!(effect, ManagerEffect::AcceptResult { .. }));
+    assert!(accept_index < index_of(|effect| matches!(effect, ManagerEffect::Record(_))));
+    let outcome = harness.delivered_outcomes()[0];
+    assert_eq!((outcome.attempt, outcome.state), (Some(attempt(2)), TaskLifecycle::Failed));
+    assert!(outcome.has_result);
 }
 
 #[test]
-fn an_attempt_is_told_which_try_it_is_and_lost_ones_count() {
-    let mut cluster = Cluster::new();
-    cluster.submit(1).join(1, 1).loses(1, true).join(2, 1).ends(2, 2, Outcome::failed("no"));
-    let third = ToAgent::Start { attempt: attempt(3), task: task(0), tried: 3, part: Part::OfJob };
-    assert!(cluster.sent(&third), "{:?}", cluster.effects);
+fn attempt_count_includes_lost_attempts() {
+    let mut harness = ManagerHarness::new();
+    harness.submit_tasks(1).join(WORKER_1, SlotCount(1)).kill(WORKER_1).join(WORKER_2, SlotCount(1)).fail(
+        WORKER_2,
+        attempt(2),
+        "no",
+    );
+    let third_start =
+        ToAgent::Start { attempt: attempt(3), task: task(0), attempt_count: 3, payload: TaskPayload::JobKernel };
+    assert!(harness.has_sent(&third_start), "{:?}", harness.effects);
 }
 
 #[test]
-fn what_was_given_back_is_no_try() {
-    let mut cluster = Cluster::new();
-    cluster.submit(2).join(1, 1).join(2, 1).says(1, ToManager::Recalled { attempt: attempt(2) });
-    let again = ToAgent::Start { attempt: attempt(3), task: task(1), tried: 1, part: Part::OfJob };
-    assert!(cluster.sent(&again), "{:?}", cluster.effects);
+fn attempt_count_excludes_recalled_attempts() {
+    let mut harness = ManagerHarness::new();
+    harness
+        .submit_tasks(2)
+        .join(WORKER_1, SlotCount(1))
+        .join(WORKER_2, SlotCount(1))
+        .confirm_recall(WORKER_1, attempt(2));
+    let second_start =
+        ToAgent::Start { attempt: attempt(3), task: task(1), attempt_count: 1, payload: TaskPayload::JobKernel };
+    assert!(harness.has_sent(&second_start), "{:?}", harness.effects);
 }
 
 #[test]
-fn higher_priority_goes_first_and_what_came_back_before_its_equals() {
-    let mut cluster = Cluster::new();
-    cluster.submit(2).on(Event::Submit(vec![JobSpec { priority: 1, ..spec(2) }])).join(1, 1);
-    assert_eq!(cluster.tasks_started(), [(1, 0), (1, 1)], "one runs, one is queued");
-    cluster.ends(1, 1, Outcome::failed("no"));
-    assert_eq!(cluster.tasks_started(), [(1, 0)], "its second try goes before the other job");
+fn higher_priority_tasks_and_their_retries_start_first() {
+    let mut harness = ManagerHarness::new();
+    harness.submit_tasks(2).submit(JobSpec { priority: 1, ..test_job(Tasks(2)) }).join(WORKER_1, SlotCount(1));
+    assert_eq!(
+        harness.assigned_tasks(),
+        [task_in(JOB_1, 0), task_in(JOB_1, 1)],
+        "one task fills the slot and one is queued"
+    );
+    harness.fail(WORKER_1, attempt(1), "no");
+    assert_eq!(harness.assigned_tasks(), [task_in(JOB_1, 0)], "the retry takes precedence over the lower-priority job");
 }
 
 #[test]
-fn inputs_that_have_moved_are_listed_again_and_not_for_ever() {
-    let mut cluster = Cluster::new();
-    cluster.submit(1).join(1, 1);
-    let ends = (1..).find(|number| {
-        cluster.begins(1, *number).ends(1, *number, Outcome::inputs_moved("its input x is gone"));
-        !cluster.delivered().is_empty()
+fn retries_for_changed_inputs_are_limited() {
+    let mut harness = ManagerHarness::new();
+    harness.submit_tasks(1).join(WORKER_1, SlotCount(1));
+    let attempt_count = (1..).find(|&number| {
+        harness.start(WORKER_1, attempt(number)).finish(
+            WORKER_1,
+            attempt(number),
+            AttemptOutcome::inputs_changed("its input x is gone"),
+        );
+        !harness.delivered_outcomes().is_empty()
     });
-    assert_eq!(ends, Some(MAX_MOVES + spec(1).retries));
-    let end = cluster.delivered()[0];
-    assert_eq!((end.state, end.reason.as_deref()), (Lifecycle::Failed, Some("its input x is gone")));
+    assert_eq!(attempt_count, Some(MAX_INPUT_CHANGES + test_job(Tasks(1)).retries));
+    let outcome = harness.delivered_outcomes()[0];
+    assert_eq!((outcome.state, outcome.reason.as_deref()), (TaskLifecycle::Failed, Some("its input x is gone")));
 }
 
 #[test]
-fn of_however_many_that_a_host_gives_back_one_is_looked_at() {
-    let mut cluster = Cluster::new();
-    cluster.submit(100).join(1, 16).join(2, 4).down(1);
-    assert!(cluster.manager.queue.len() > 50);
-    assert_eq!(cluster.manager.queue.heads().count(), 1);
+fn tasks_requeued_from_lost_host_share_one_queue_head() {
+    let mut harness = ManagerHarness::new();
+    harness.submit_tasks(100).join(WORKER_1, SlotCount(16)).join(WORKER_2, SlotCount(4)).mark_host_down(HOST_1);
+    assert!(harness.manager.queue.len() > 50);
+    assert_eq!(harness.manager.queue.heads().count(), 1);
 }

@@ -1,109 +1,121 @@
-//! Dependencies between jobs. A job that waits for others as a whole has a gate. A task that waits for another job's task
-//! of the same index is looked up when that one ends. No list is kept for each task. The cost of an end doesn't grow with
-//! the number of jobs, nor with a job's other dependencies.
+//! Dependencies between jobs.
+//!
+//! A dependency on an entire job is tracked by the dependent job's gate. A per-task dependency is looked up by index
+//! when the upstream task finishes, so tasks need no dependency lists. The cost of finishing a task does not grow with
+//! the number of jobs, or with a job's other dependencies.
 
 use titan_proto::id::{JobId, TaskId};
 
-use super::{Job, Jobs, TaskState};
-use crate::event::{Dependency, JobSpec};
-use crate::state::services::Services;
+use super::{JobTable, ManagedJob, TaskState};
+use crate::event::{JobDependency, JobSpec};
+use crate::state::services::ServiceTable;
 
-/// Gate of a job that waits for other jobs as a whole. Its tasks may start only when the gate is open.
+/// The combined state of a job's dependencies on entire jobs. Its tasks may start only while the gate is open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Gate {
-    /// Some of the other jobs aren't over yet.
+pub(crate) enum DependencyGate {
+    /// Some upstream jobs have not finished yet.
     Waiting,
-    /// All of the other jobs have ended as they should.
+    /// All dependencies are satisfied.
     Open,
-    /// The tasks never start, because this task of another job has ended badly.
-    Shut(TaskId),
+    /// The tasks can never start, because this upstream task is FAILED or CANCELLED.
+    Failed(TaskId),
 }
 
-/// A job that waits for another one, as that other job keeps it. It mirrors a [`Dependency`].
+/// The reverse edge of a [`JobDependency`], stored in the upstream job.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Dependent {
+pub(crate) struct DependentJob {
     pub(crate) job: JobId,
-    pub(crate) each: bool,
-    pub(crate) any_end: bool,
+    pub(crate) is_per_task: bool,
+    pub(crate) allows_failure: bool,
 }
 
-/// An end that others may wait for.
+/// A change that may unblock or cancel dependent tasks.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Turn {
-    /// A task has ended.
+pub(crate) enum FinishEvent {
+    /// A task has reached a final state.
     Task(TaskId),
-    /// A job is over, or a task of it is the first that ended badly.
+    /// A job has finished, or has its first FAILED or CANCELLED task.
     Job(JobId),
 }
 
-/// Answer to the question whether the tasks of the same index let a task start.
+/// The combined state of a task's per-task dependencies.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Wait {
-    /// All of them have ended as they should.
-    Over,
-    /// Some of them haven't ended yet.
-    Longer,
+pub(crate) enum DependencyStatus {
+    /// All upstream tasks have finished in an acceptable state.
+    Satisfied,
+    /// Some upstream tasks have not finished yet.
+    Pending,
     /// The task can never start, for this reason.
-    Never(String),
+    Unsatisfiable(String),
 }
 
-impl Jobs {
-    /// Determines the gate of a job from all of its dependencies, unless it is open.
-    pub(crate) fn reset_gate(&mut self, job: JobId, services: &Services) {
-        if self[job].gate == Gate::Open {
+impl JobTable {
+    /// Recomputes a job's gate from all of its dependencies, unless the gate is already open.
+    pub(crate) fn reset_gate(&mut self, job: JobId, services: &ServiceTable) {
+        if self[job].gate == DependencyGate::Open {
             return;
         }
-        self.job_mut(job).passed = 0;
-        let mut strict = self[job].spec.after.iter().filter(|after| !after.each && !after.any_end);
-        match strict.find_map(|after| self.spoiled(after.job)) {
-            Some(by) => self.shut_gate(job, by),
-            None => self.pass_gate(job, services),
+        self.job_mut(job).satisfied_dependencies = 0;
+        let mut strict_dependencies = self[job]
+            .spec
+            .dependencies
+            .iter()
+            .filter(|dependency| !dependency.is_per_task && !dependency.allows_failure);
+        match strict_dependencies.find_map(|dependency| self.failure_cause(dependency.job)) {
+            Some(cause) => self.fail_gate(job, cause),
+            None => self.try_open_gate(job, services),
         }
     }
 
-    /// Opens the gate of a job if all the jobs that it waits for as a whole are over, and its services are up.
-    pub(crate) fn pass_gate(&mut self, job: JobId, services: &Services) {
-        let Job { spec, passed, .. } = &self[job];
-        let lets_go = |dependency: &&Dependency| {
-            let other = &self[dependency.job];
-            let has_completed = other.is_over() && other.spoiled.is_none();
-            match other.spec.service {
+    /// Opens a job's gate if all of its upstream jobs have finished and all of its services are up.
+    pub(crate) fn try_open_gate(&mut self, job: JobId, services: &ServiceTable) {
+        let ManagedJob { spec, satisfied_dependencies: satisfied_count, .. } = &self[job];
+        let is_satisfied = |dependency: &&JobDependency| {
+            let upstream = &self[dependency.job];
+            let has_completed = upstream.is_finished() && upstream.first_unsuccessful.is_none();
+            match upstream.spec.service {
                 Some(_) => has_completed || services.is_up(dependency.job) || services.was_shut_down(dependency.job),
-                // A job that has just ended badly shuts the gate when its turn comes.
-                None => has_completed || dependency.each || (other.is_over() && dependency.any_end),
+                // If the upstream job has just failed, its pending finish event will fail the gate.
+                None => {
+                    has_completed || dependency.is_per_task || (upstream.is_finished() && dependency.allows_failure)
+                }
             }
         };
-        let passed = passed + spec.after[*passed..].iter().take_while(lets_go).count();
+        let satisfied_count =
+            satisfied_count + spec.dependencies[*satisfied_count..].iter().take_while(is_satisfied).count();
         let job = self.job_mut(job);
-        job.passed = passed;
-        job.gate = if passed == job.spec.after.len() { Gate::Open } else { Gate::Waiting };
+        job.satisfied_dependencies = satisfied_count;
+        job.gate =
+            if satisfied_count == job.spec.dependencies.len() { DependencyGate::Open } else { DependencyGate::Waiting };
     }
 
-    pub(crate) fn shut_gate(&mut self, job: JobId, by: TaskId) {
-        self.job_mut(job).gate = Gate::Shut(by);
+    pub(crate) fn fail_gate(&mut self, job: JobId, cause: TaskId) {
+        self.job_mut(job).gate = DependencyGate::Failed(cause);
     }
 
-    /// Returns the task that has spoiled a job for those that wait for it. A service is spoiled when too few replicas can be kept up.
-    pub(crate) fn spoiled(&self, job: JobId) -> Option<TaskId> {
-        let Job { spec, tasks, spoiled, .. } = &self[job];
-        let index = (*spoiled)?;
-        let failed = || tasks.iter().filter(|task| task.state == TaskState::Failed).count();
-        let is_spoiled = spec.service.as_ref().is_none_or(|serves| tasks.len() < failed() + serves.enough as usize);
-        is_spoiled.then_some(TaskId { job, index })
+    /// Returns the task that makes a job count as failed for its dependents. A service counts as failed only when too
+    /// few replicas remain.
+    pub(crate) fn failure_cause(&self, job: JobId) -> Option<TaskId> {
+        let ManagedJob { spec, tasks, first_unsuccessful, .. } = &self[job];
+        let index = (*first_unsuccessful)?;
+        let failed_count = || tasks.iter().filter(|task| task.state == TaskState::Failed).count();
+        let has_failed =
+            spec.service.as_ref().is_none_or(|service| tasks.len() < failed_count() + service.min_ready as usize);
+        has_failed.then_some(TaskId { job, index })
     }
 
-    /// Makes a task, if it is FAILED, the one that dependents name as the reason for their cancellation.
+    /// Restores a FAILED task as the cause that dependent tasks cite when they are cancelled.
     pub(crate) fn restore_first_failure(&mut self, task: TaskId) {
         if self.state(task) == TaskState::Failed {
-            self.job_mut(task.job).spoiled = Some(task.index);
+            self.job_mut(task.job).first_unsuccessful = Some(task.index);
         }
     }
 
-    /// Finds the first FAILED or CANCELLED task of a job again, after some were reopened.
-    pub(crate) fn review_spoiled(&mut self, job: JobId) {
-        let is_bad = |task: &TaskId| matches!(self.state(*task), TaskState::Failed | TaskState::Cancelled);
-        let spoiled = self[job].spoiled.and_then(|_| self.tasks(job).find(is_bad));
-        self.job_mut(job).spoiled = spoiled.map(|task| task.index);
+    /// Recomputes a job's first FAILED or CANCELLED task after some tasks were reopened.
+    pub(crate) fn recompute_first_unsuccessful(&mut self, job: JobId) {
+        let is_unsuccessful = |task: &TaskId| matches!(self.state(*task), TaskState::Failed | TaskState::Cancelled);
+        let first_unsuccessful = self[job].first_unsuccessful.and_then(|_| self.tasks(job).find(is_unsuccessful));
+        self.job_mut(job).first_unsuccessful = first_unsuccessful.map(|task| task.index);
     }
 
     /// Returns true if tasks that need a service have run, or are running.
@@ -113,46 +125,46 @@ impl Jobs {
         tasks.any(|task| matches!(task.state, TaskState::Completed | TaskState::Live(_)))
     }
 
-    /// Takes the latest end whose dependents have not been reevaluated.
-    pub(crate) fn pop_ended(&mut self) -> Option<Turn> {
-        self.just_ended.pop()
+    /// Removes and returns the latest finish event whose dependents have not been reevaluated.
+    pub(crate) fn pop_finish_event(&mut self) -> Option<FinishEvent> {
+        self.finish_events.pop()
     }
 
-    pub(crate) fn clear_ended(&mut self) {
-        self.just_ended.clear();
+    pub(crate) fn clear_finish_events(&mut self) {
+        self.finish_events.clear();
     }
 
-    /// Returns true if everything that a task waits for lets it start.
-    pub(crate) fn may_begin(&self, task: TaskId) -> bool {
-        self[task.job].gate == Gate::Open && self.find_wait(task) == Wait::Over
+    /// Returns true if all dependencies of a task allow it to start.
+    pub(crate) fn are_dependencies_satisfied(&self, task: TaskId) -> bool {
+        self[task.job].gate == DependencyGate::Open && self.per_task_status(task) == DependencyStatus::Satisfied
     }
 
-    /// Finds out whether the tasks of the same index that this one waits for let it start.
-    pub(crate) fn find_wait(&self, task: TaskId) -> Wait {
-        let mut wait = Wait::Over;
-        let group = task.index / self[task.job].spec.group;
-        for dependency in self[task.job].each() {
-            let other = &self[dependency.job];
-            for index in other.group(group) {
-                let by = TaskId { job: dependency.job, index };
-                match other.tasks.get(index) {
-                    None if other.spec.closed => {
-                        let number = u64::from(index / other.spec.group) + 1;
-                        return Wait::Never(format!("{} has no task {number}", other.spec.name));
+    /// Evaluates the per-task dependencies of a task.
+    pub(crate) fn per_task_status(&self, task: TaskId) -> DependencyStatus {
+        let mut status = DependencyStatus::Satisfied;
+        let group = task.index / self[task.job].spec.group_size;
+        for dependency in self[task.job].per_task_dependencies() {
+            let upstream = &self[dependency.job];
+            for index in upstream.group_range(group) {
+                let upstream_task = TaskId { job: dependency.job, index };
+                match upstream.tasks.get(index) {
+                    None if upstream.spec.is_closed => {
+                        let number = u64::from(index / upstream.spec.group_size) + 1;
+                        return DependencyStatus::Unsatisfiable(format!("{} has no task {number}", upstream.spec.name));
                     }
-                    None => wait = Wait::Longer,
-                    Some(task) if !task.state.is_final() => wait = Wait::Longer,
-                    Some(task) if task.state == TaskState::Completed || dependency.any_end => {}
-                    Some(_) => return Wait::Never(self.bad_end(by)),
+                    None => status = DependencyStatus::Pending,
+                    Some(task) if !task.state.is_final() => status = DependencyStatus::Pending,
+                    Some(task) if task.state == TaskState::Completed || dependency.allows_failure => {}
+                    Some(_) => return DependencyStatus::Unsatisfiable(self.describe_failure(upstream_task)),
                 }
             }
         }
-        wait
+        status
     }
 
-    pub(crate) fn bad_end(&self, by: TaskId) -> String {
-        let word = if self[by].state == TaskState::Failed { "FAILED" } else { "CANCELLED" };
-        let JobSpec { name, group, .. } = &self[by.job].spec;
-        format!("task {} of {name} {word}", u64::from(by.index / group) + 1)
+    pub(crate) fn describe_failure(&self, task: TaskId) -> String {
+        let state_name = if self[task].state == TaskState::Failed { "FAILED" } else { "CANCELLED" };
+        let JobSpec { name, group_size, .. } = &self[task.job].spec;
+        format!("task {} of {name} {state_name}", u64::from(task.index / group_size) + 1)
     }
 }

@@ -1,5 +1,7 @@
-//! Jobs and the states of their tasks. A task takes a few bytes: data that all tasks of a job share is stored once, and
-//! data that only few tasks have is stored in other parts.
+//! Jobs and the states of their tasks.
+//!
+//! Each task needs only a few bytes. Data that all tasks of a job share is stored once, and data that few tasks have is
+//! stored in other components.
 
 mod dependencies;
 mod tasks;
@@ -10,250 +12,259 @@ use std::time::Duration;
 use titan_collections::SortedMap;
 use titan_proto::id::{AttemptId, JobId, TaskId};
 
-use super::services::Services;
-use crate::effect::Kept;
-use crate::event::{Dependency, HostId, JobSpec, Rerun};
-use crate::journal::past::schedule::PastSchedule;
-use crate::pace::Pace;
-use crate::status::Counts;
-pub(crate) use dependencies::{Dependent, Gate, Turn, Wait};
-use tasks::Tasks;
+use super::services::ServiceTable;
+use crate::effect::AcceptedResult;
+use crate::event::{HostId, JobDependency, JobSpec, RerunPolicy};
+use crate::journal::recovered::schedule::RecoveredSchedule;
+use crate::status::TaskCounts;
+use crate::task_durations::TaskDurations;
+pub(crate) use dependencies::{DependencyGate, DependencyStatus, DependentJob, FinishEvent};
+use tasks::TaskList;
 pub(crate) use tasks::{Task, TaskState};
 
-/// A job and the state of each of its tasks. `spec.tasks` is their current number.
+/// A job and the state of each of its tasks. `spec.task_count` is kept up to date as the job grows.
 #[derive(Debug)]
-pub(crate) struct Job {
+pub(crate) struct ManagedJob {
     pub(crate) spec: JobSpec,
-    tasks: Tasks,
-    /// Number of its tasks that are over.
-    pub(crate) ended: u32,
-    /// The task that was the first to end FAILED or CANCELLED.
-    pub(crate) spoiled: Option<u32>,
-    /// Jobs that wait for this one or its tasks.
-    pub(crate) dependents: Vec<Dependent>,
-    pub(crate) gate: Gate,
-    /// Number of dependencies, from the first on, that don't keep the gate shut. They aren't looked at again.
-    pub(crate) passed: usize,
-    /// Times that its tasks take.
-    pub(crate) pace: Pace,
-    /// Hosts that lacked what its tasks need, and how often since a task of the job was last COMPLETED there.
-    pub(crate) lacks: SortedMap<HostId, u32>,
-    /// Hosts on which its setup has failed, each with the reason that it gave.
-    pub(crate) unusable: SortedMap<HostId, String>,
+    tasks: TaskList,
+    /// Number of tasks in a final state.
+    pub(crate) finished_count: u32,
+    /// Index of the first task that became FAILED or CANCELLED. For a service, the latest such task.
+    pub(crate) first_unsuccessful: Option<u32>,
+    /// Jobs that depend on this one.
+    pub(crate) dependents: Vec<DependentJob>,
+    pub(crate) gate: DependencyGate,
+    /// Number of leading dependencies that are known to be satisfied. They are not checked again.
+    pub(crate) satisfied_dependencies: usize,
+    pub(crate) durations: TaskDurations,
+    /// For each host, the number of tasks that it rejected for a missing requirement since it last completed a task of
+    /// this job.
+    pub(crate) rejections: SortedMap<HostId, u32>,
+    /// Hosts on which the job's setup has failed, each with the reported reason.
+    pub(crate) excluded_hosts: SortedMap<HostId, String>,
 }
 
-impl Job {
+impl ManagedJob {
     /// Returns the indexes of a group's tasks, whether these tasks exist or not.
-    pub(crate) fn group(&self, number: u32) -> std::ops::Range<u32> {
-        let first = number.saturating_mul(self.spec.group);
-        first..first.saturating_add(self.spec.group)
+    pub(crate) fn group_range(&self, group_index: u32) -> std::ops::Range<u32> {
+        let first = group_index.saturating_mul(self.spec.group_size);
+        first..first.saturating_add(self.spec.group_size)
     }
 
-    /// Returns true if it has all its tasks and they are over.
-    pub(crate) fn is_over(&self) -> bool {
-        self.spec.closed && self.ended as usize == self.tasks.len()
+    /// Returns true if the job is closed and all of its tasks are in a final state.
+    pub(crate) fn is_finished(&self) -> bool {
+        self.spec.is_closed && self.finished_count as usize == self.tasks.len()
     }
 
-    pub(crate) fn depends_on(&self, other: JobId) -> bool {
-        self.spec.after.iter().any(|after| after.job == other)
+    pub(crate) fn depends_on(&self, upstream: JobId) -> bool {
+        self.spec.dependencies.iter().any(|dependency| dependency.job == upstream)
     }
 
-    /// Returns the dependencies by which task i waits for task i.
-    pub(crate) fn each(&self) -> impl Iterator<Item = &Dependency> {
-        self.spec.after.iter().filter(|dependency| dependency.each)
+    /// Returns the dependencies in which each task waits only for the upstream task with the same index.
+    pub(crate) fn per_task_dependencies(&self) -> impl Iterator<Item = &JobDependency> {
+        self.spec.dependencies.iter().filter(|dependency| dependency.is_per_task)
     }
 }
 
-/// All jobs. Only these methods change a job or the state of a task, so the totals always match and no event needs a scan.
+/// All jobs. Jobs and task states change only through this type's methods, which keep the totals up to date.
 #[derive(Debug, Default)]
-pub(crate) struct Jobs {
-    all: Vec<Job>,
-    /// Number of jobs, from the first on, that are over.
-    over: usize,
-    /// Number of all tasks, and of those in each final state.
-    counts: Counts,
+pub(crate) struct JobTable {
+    jobs: Vec<ManagedJob>,
+    /// Number of leading jobs that are known to be finished.
+    finished_prefix_len: usize,
+    /// The total number of tasks, and the number in each final state.
+    counts: TaskCounts,
     /// Number of jobs that may grow.
-    open: usize,
+    open_count: usize,
     min_slot_bytes: Option<u64>,
-    /// Number of jobs for each [`Pace::depth`].
-    depths: SortedMap<u32, usize>,
-    /// Number of jobs whose setup fails, for each host.
+    /// Number of jobs for each value of [`TaskDurations::queue_depth`].
+    queue_depths: SortedMap<u32, usize>,
+    /// For each host, the number of jobs whose setup has failed there.
     failed_setups: SortedMap<HostId, usize>,
     /// The result of each task in [`TaskState::Committing`].
-    commits: SortedMap<TaskId, Kept>,
-    /// Ends whose dependents have not been reevaluated. Empty between events.
-    just_ended: Vec<Turn>,
+    commits: SortedMap<TaskId, AcceptedResult>,
+    /// Finished tasks and jobs whose dependents have not been reevaluated yet. Empty between manager events.
+    finish_events: Vec<FinishEvent>,
 }
 
-impl Jobs {
-    /// Adds a job as open and without tasks, and restores its excluded hosts and its pace.
-    pub(crate) fn add(&mut self, spec: JobSpec, log: &mut PastSchedule, services: &Services) -> JobId {
-        let job = JobId(self.all.len() as u32);
-        self.open += 1;
+impl JobTable {
+    /// Adds an open job without tasks, and restores its excluded hosts and task durations.
+    pub(crate) fn add(&mut self, spec: JobSpec, schedule: &mut RecoveredSchedule, services: &ServiceTable) -> JobId {
+        let job = JobId(self.jobs.len() as u32);
+        self.open_count += 1;
         self.min_slot_bytes = Some(self.min_slot_bytes.unwrap_or(u64::MAX).min(spec.slot_memory_bytes));
-        for &Dependency { job: other, each, any_end } in &spec.after {
-            assert!(other < job, "a job waits for one that was submitted before");
-            self.job_mut(other).dependents.push(Dependent { job, each, any_end });
+        for &JobDependency { job: upstream, is_per_task, allows_failure } in &spec.dependencies {
+            assert!(upstream < job, "a job can only depend on earlier jobs");
+            self.job_mut(upstream).dependents.push(DependentJob { job, is_per_task, allows_failure });
         }
-        self.all.push(Job {
-            spec: JobSpec { closed: false, tasks: 0, ..spec },
-            tasks: Tasks::default(),
-            ended: 0,
-            spoiled: None,
+        self.jobs.push(ManagedJob {
+            spec: JobSpec { is_closed: false, task_count: 0, ..spec },
+            tasks: TaskList::default(),
+            finished_count: 0,
+            first_unsuccessful: None,
             dependents: Vec::new(),
-            gate: Gate::Waiting,
-            passed: 0,
-            pace: Pace::default(),
-            lacks: SortedMap::new(),
-            unusable: SortedMap::new(),
+            gate: DependencyGate::Waiting,
+            satisfied_dependencies: 0,
+            durations: TaskDurations::default(),
+            rejections: SortedMap::new(),
+            excluded_hosts: SortedMap::new(),
         });
-        for (host, reason) in log.hosts.excluded_by_job.remove(&job).unwrap_or_default() {
+        for (host, reason) in schedule.hosts.excluded_by_job.remove(&job).unwrap_or_default() {
             self.exclude_host(job, host, reason);
         }
-        log.paces.remove(&job).unwrap_or_default().durations().for_each(|duration| self.note_pace(job, duration));
+        schedule
+            .durations
+            .remove(&job)
+            .unwrap_or_default()
+            .samples()
+            .for_each(|duration| self.record_duration(job, duration));
         self.reset_gate(job, services);
         job
     }
 
     /// Adds PENDING tasks to a job, and returns their indexes.
-    pub(crate) fn grow(&mut self, job: JobId, tasks: u32) -> Range<u32> {
-        self.counts.total += u64::from(tasks);
-        self.over = self.over.min(job.0 as usize);
+    pub(crate) fn grow(&mut self, job: JobId, count: u32) -> Range<u32> {
+        self.counts.total += u64::from(count);
+        self.finished_prefix_len = self.finished_prefix_len.min(job.0 as usize);
         let job = self.job_mut(job);
-        job.tasks.grow(tasks);
-        job.spec.tasks += tasks;
-        job.spec.tasks - tasks..job.spec.tasks
+        job.tasks.grow(count);
+        job.spec.task_count += count;
+        job.spec.task_count - count..job.spec.task_count
     }
 
     pub(crate) fn close(&mut self, job: JobId) {
-        self.open -= usize::from(!std::mem::replace(&mut self.job_mut(job).spec.closed, true));
+        self.open_count -= usize::from(!std::mem::replace(&mut self.job_mut(job).spec.is_closed, true));
     }
 
-    /// Switches a service to a new version, for which no host has failed yet.
-    pub(crate) fn change(&mut self, job: JobId, spec: JobSpec) {
-        let JobSpec { work, service, retries, retry_wait, .. } = spec;
-        let job = &mut self.all[job.0 as usize];
-        job.spec = JobSpec { work, service, retries, retry_wait, ..job.spec.clone() };
-        job.lacks.clear();
-        for host in std::mem::take(&mut job.unusable).into_keys() {
+    /// Switches a service to a new version, and clears the host failures of the old version.
+    pub(crate) fn update_service(&mut self, job: JobId, spec: JobSpec) {
+        let JobSpec { work, service, retries, retry_delay, .. } = spec;
+        let job = &mut self.jobs[job.0 as usize];
+        job.spec = JobSpec { work, service, retries, retry_delay, ..job.spec.clone() };
+        job.rejections.clear();
+        for host in std::mem::take(&mut job.excluded_hosts).into_keys() {
             *self.failed_setups.entry(host).or_default() -= 1;
         }
     }
 
     pub(crate) fn add_attempt(&mut self, task: TaskId, attempt: AttemptId) {
         let task = &mut self[task];
-        task.state = task.state.with(attempt);
-        task.tried += 1;
+        task.state = task.state.with_attempt(attempt);
+        task.attempt_count += 1;
     }
 
     pub(crate) fn remove_attempt(&mut self, task: TaskId, attempt: AttemptId) {
-        self[task].state = self.state(task).without(attempt);
+        self[task].state = self.state(task).without_attempt(attempt);
     }
 
-    /// Makes a task wait for its output files. Returns its previous state.
-    pub(crate) fn start_commit(&mut self, kept: Kept) -> TaskState {
-        let before = std::mem::replace(&mut self[kept.task].state, TaskState::Committing);
-        assert!(!before.is_final(), "{} is committed although it is {before:?}", kept.task);
-        self.commits.insert(kept.task, kept);
-        before
+    /// Moves a task to [`TaskState::Committing`]. Returns its previous state.
+    pub(crate) fn start_commit(&mut self, result: AcceptedResult) -> TaskState {
+        let previous = std::mem::replace(&mut self[result.task].state, TaskState::Committing);
+        assert!(!previous.is_final(), "{} is committed although it is {previous:?}", result.task);
+        self.commits.insert(result.task, result);
+        previous
     }
 
     /// Puts a task into a final state. Returns its previous state.
     pub(crate) fn finish(&mut self, task: TaskId, state: TaskState) -> TaskState {
-        let before = std::mem::replace(&mut self[task].state, state);
-        assert!(!before.is_final(), "{task} goes from {before:?} to {state:?}");
-        if before == TaskState::Committing {
+        let previous = std::mem::replace(&mut self[task].state, state);
+        assert!(!previous.is_final(), "{task} goes from {previous:?} to {state:?}");
+        if previous == TaskState::Committing {
             self.commits.remove(&task);
         }
         *self.count_mut(state) += 1;
-        let job = &mut self.all[task.job.0 as usize];
-        job.ended += 1;
-        // A service is spoiled only when too few replicas are left, so each of them is looked at.
-        let is_first_bad = state != TaskState::Completed && (job.spoiled.is_none() || job.spec.service.is_some());
-        if is_first_bad {
-            job.spoiled = Some(task.index);
+        let job = &mut self.jobs[task.job.0 as usize];
+        job.finished_count += 1;
+        // A service fails only when too few replicas remain, so every failed replica triggers a new check.
+        let is_first_unsuccessful =
+            state != TaskState::Completed && (job.first_unsuccessful.is_none() || job.spec.service.is_some());
+        if is_first_unsuccessful {
+            job.first_unsuccessful = Some(task.index);
         }
         if !job.dependents.is_empty() {
-            self.just_ended.push(Turn::Task(task));
-            self.just_ended.extend((is_first_bad || job.is_over()).then_some(Turn::Job(task.job)));
+            self.finish_events.push(FinishEvent::Task(task));
+            self.finish_events
+                .extend((is_first_unsuccessful || job.is_finished()).then_some(FinishEvent::Job(task.job)));
         }
-        before
+        previous
     }
 
     /// Makes a finished task PENDING again.
     pub(crate) fn reopen(&mut self, task: TaskId) {
         *self.count_mut(self.state(task)) -= 1;
-        self.over = self.over.min(task.job.0 as usize);
+        self.finished_prefix_len = self.finished_prefix_len.min(task.job.0 as usize);
         let job = self.job_mut(task.job);
-        job.ended -= 1;
+        job.finished_count -= 1;
         job.tasks.reopen(task.index);
     }
 
-    /// Notes how long a task of that job took.
-    pub(crate) fn note_pace(&mut self, job: JobId, span: Duration) {
-        let pace = &mut self.job_mut(job).pace;
-        let before = pace.depth();
-        pace.add(span);
-        let after = pace.depth();
-        if after != before {
-            *self.depths.entry(after).or_default() += 1;
-            match self.depths.get_mut(&before) {
-                Some(jobs @ 2..) => *jobs -= 1,
-                _ => drop(self.depths.remove(&before)),
+    /// Records the duration of one of a job's tasks.
+    pub(crate) fn record_duration(&mut self, job: JobId, duration: Duration) {
+        let durations = &mut self.job_mut(job).durations;
+        let old_depth = durations.queue_depth();
+        durations.record(duration);
+        let new_depth = durations.queue_depth();
+        if new_depth != old_depth {
+            *self.queue_depths.entry(new_depth).or_default() += 1;
+            match self.queue_depths.get_mut(&old_depth) {
+                Some(job_count @ 2..) => *job_count -= 1,
+                _ => drop(self.queue_depths.remove(&old_depth)),
             }
         }
     }
 
-    /// Counts that a host lacks what a task of this job needs. Returns true the first time in a row.
-    pub(crate) fn count_lack(&mut self, job: JobId, host: HostId) -> bool {
-        let lacks = self.job_mut(job).lacks.entry(host).or_default();
-        *lacks += 1;
-        *lacks == 1
+    /// Records that a host rejected one of a job's tasks for a missing requirement. Returns true for the first of
+    /// consecutive rejections.
+    pub(crate) fn record_rejection(&mut self, job: JobId, host: HostId) -> bool {
+        let rejections = self.job_mut(job).rejections.entry(host).or_default();
+        *rejections += 1;
+        *rejections == 1
     }
 
-    pub(crate) fn clear_lacks(&mut self, job: JobId, host: HostId) {
-        self.job_mut(job).lacks.remove(&host);
+    pub(crate) fn clear_rejections(&mut self, job: JobId, host: HostId) {
+        self.job_mut(job).rejections.remove(&host);
     }
 
-    /// Notes that the setup of a job fails on a host. Returns true if that is new.
+    /// Records that a job's setup failed on a host. Returns true if the host was not already excluded.
     pub(crate) fn exclude_host(&mut self, job: JobId, host: HostId, reason: String) -> bool {
-        let is_new = self.job_mut(job).unusable.insert(host, reason).is_none();
+        let is_new = self.job_mut(job).excluded_hosts.insert(host, reason).is_none();
         *self.failed_setups.entry(host).or_default() += usize::from(is_new);
         is_new
     }
 
     pub(crate) fn fails_all_setups(&self, host: HostId) -> bool {
-        self.failed_setups.get(&host) == Some(&self.all.len())
+        self.failed_setups.get(&host) == Some(&self.jobs.len())
     }
 
-    /// Advances the start of [`Jobs::unfinished`].
+    /// Advances the start of [`JobTable::unfinished`].
     pub(crate) fn skip_finished(&mut self) {
-        self.over += self.all[self.over..].iter().take_while(|job| job.is_over()).count();
+        self.finished_prefix_len +=
+            self.jobs[self.finished_prefix_len..].iter().take_while(|job| job.is_finished()).count();
     }
 
-    /// Returns the jobs from the first unfinished one on.
-    pub(crate) fn unfinished(&self) -> impl Iterator<Item = (JobId, &Job)> {
-        (self.over as u32..).map(JobId).zip(&self.all[self.over..])
+    /// Returns the jobs, skipping the leading ones that are known to be finished.
+    pub(crate) fn unfinished(&self) -> impl Iterator<Item = (JobId, &ManagedJob)> {
+        (self.finished_prefix_len as u32..).map(JobId).zip(&self.jobs[self.finished_prefix_len..])
     }
 
     pub(crate) fn ids(&self) -> impl ExactSizeIterator<Item = JobId> + use<> {
-        (0..self.all.len() as u32).map(JobId)
+        (0..self.jobs.len() as u32).map(JobId)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.all.is_empty()
+        self.jobs.is_empty()
     }
 
-    pub(crate) fn get(&self, job: JobId) -> Option<&Job> {
-        self.all.get(job.0 as usize)
+    pub(crate) fn get(&self, job: JobId) -> Option<&ManagedJob> {
+        self.jobs.get(job.0 as usize)
     }
 
     pub(crate) fn contains(&self, task: TaskId) -> bool {
-        self.get(task.job).is_some_and(|job| task.index < job.spec.tasks)
+        self.get(task.job).is_some_and(|job| task.index < job.spec.task_count)
     }
 
     pub(crate) fn tasks(&self, job: JobId) -> impl Iterator<Item = TaskId> + use<> {
-        (0..self[job].spec.tasks).map(move |index| TaskId { job, index })
+        (0..self[job].spec.task_count).map(move |index| TaskId { job, index })
     }
 
     pub(crate) fn state(&self, task: TaskId) -> TaskState {
@@ -264,41 +275,42 @@ impl Jobs {
         self.state(task) == TaskState::Pending
     }
 
-    pub(crate) fn may_run_twice(&self, task: TaskId) -> bool {
-        self[task.job].spec.rerun != Rerun::Lost
+    pub(crate) fn allows_overlap(&self, task: TaskId) -> bool {
+        self[task.job].spec.rerun != RerunPolicy::Lost
     }
 
     pub(crate) fn is_stateful(&self, job: JobId) -> bool {
-        self[job].spec.service.as_ref().is_some_and(|serves| serves.is_stateful)
+        self[job].spec.service.as_ref().is_some_and(|service| service.is_stateful)
     }
 
-    /// Returns the counts without the tasks that are on workers.
-    pub(crate) fn counts(&self) -> Counts {
-        Counts { running: self.commits.len() as u64, is_growing: self.open > 0, ..self.counts }
+    /// Returns the task counts. Tasks on workers are not counted as SCHEDULED or RUNNING, but committing tasks count as
+    /// RUNNING.
+    pub(crate) fn counts(&self) -> TaskCounts {
+        TaskCounts { running: self.commits.len() as u64, is_growing: self.open_count > 0, ..self.counts }
     }
 
-    /// Returns true if all tasks are in a final state, and either no more can come or they would not run.
-    pub(crate) fn have_all_ended(&self, is_stopping: bool) -> bool {
-        let Counts { total, completed, failed, cancelled, .. } = self.counts;
-        !self.is_empty() && (is_stopping || self.open == 0) && completed + failed + cancelled == total
+    /// Returns true if all tasks are in a final state, and either all jobs are closed or the batch is stopping.
+    pub(crate) fn have_all_finished(&self, is_stopping: bool) -> bool {
+        let TaskCounts { total, completed, failed, cancelled, .. } = self.counts;
+        !self.is_empty() && (is_stopping || self.open_count == 0) && completed + failed + cancelled == total
     }
 
-    pub(crate) fn commits(&self) -> &SortedMap<TaskId, Kept> {
+    pub(crate) fn commits(&self) -> &SortedMap<TaskId, AcceptedResult> {
         &self.commits
     }
 
-    /// Returns the least memory that a task of any job needs of its slot.
+    /// Returns the smallest memory per slot that any job requires.
     pub(crate) fn min_slot_bytes(&self) -> u64 {
         self.min_slot_bytes.unwrap_or(0)
     }
 
-    /// Returns the most attempts that a worker may hold for each slot beyond its slots, of any job.
-    pub(crate) fn max_depth(&self) -> u32 {
-        self.depths.last_key_value().map_or(1, |(depth, _)| *depth)
+    /// Returns the largest number of queued attempts per slot that any job allows.
+    pub(crate) fn max_queue_depth(&self) -> u32 {
+        self.queue_depths.last_key_value().map_or(1, |(depth, _)| *depth)
     }
 
-    fn job_mut(&mut self, job: JobId) -> &mut Job {
-        &mut self.all[job.0 as usize]
+    fn job_mut(&mut self, job: JobId) -> &mut ManagedJob {
+        &mut self.jobs[job.0 as usize]
     }
 
     fn count_mut(&mut self, state: TaskState) -> &mut u64 {
@@ -311,38 +323,43 @@ impl Jobs {
     }
 
     /// Panics if the totals do not match the jobs.
-    pub(crate) fn check(&self) {
-        for Job { spec, tasks, ended, .. } in &self.all {
-            let over = tasks.iter().filter(|task| task.state.is_final()).count();
-            assert_eq!((*ended as usize, spec.tasks as usize), (over, tasks.len()), "the counters of {}", spec.name);
+    pub(crate) fn check_invariants(&self) {
+        for ManagedJob { spec, tasks, finished_count, .. } in &self.jobs {
+            let final_count = tasks.iter().filter(|task| task.state.is_final()).count();
+            assert_eq!(
+                (*finished_count as usize, spec.task_count as usize),
+                (final_count, tasks.len()),
+                "the counters of {}",
+                spec.name
+            );
         }
-        let tasks = || self.all.iter().flat_map(|job| job.tasks.iter());
+        let tasks = || self.jobs.iter().flat_map(|job| job.tasks.iter());
         let count = |state| tasks().filter(|task| task.state == state).count() as u64;
-        let Counts { total, completed, failed, cancelled, .. } = self.counts;
+        let TaskCounts { total, completed, failed, cancelled, .. } = self.counts;
         assert_eq!(total, tasks().count() as u64, "tasks of all jobs");
-        let ended = [TaskState::Completed, TaskState::Failed, TaskState::Cancelled].map(count);
-        assert_eq!([completed, failed, cancelled], ended, "the counters of final states");
+        let final_counts = [TaskState::Completed, TaskState::Failed, TaskState::Cancelled].map(count);
+        assert_eq!([completed, failed, cancelled], final_counts, "the counters of final states");
         assert!(self.commits.keys().all(|task| self.state(*task) == TaskState::Committing), "tasks being committed");
-        assert_eq!(self.open, self.all.iter().filter(|job| !job.spec.closed).count(), "jobs that may grow");
-        let max_depth = self.all.iter().map(|job| job.pace.depth()).max().unwrap_or(1);
-        assert_eq!(self.max_depth(), max_depth, "the longest queue of a slot");
-        for (host, jobs) in &self.failed_setups {
-            let failing = self.all.iter().filter(|job| job.unusable.contains_key(host)).count();
-            assert_eq!(*jobs, failing, "jobs whose setup fails on {host:?}");
+        assert_eq!(self.open_count, self.jobs.iter().filter(|job| !job.spec.is_closed).count(), "jobs that may grow");
+        let max_queue_depth = self.jobs.iter().map(|job| job.durations.queue_depth()).max().unwrap_or(1);
+        assert_eq!(self.max_queue_depth(), max_queue_depth, "the maximum queue depth");
+        for (host, job_count) in &self.failed_setups {
+            let failing_count = self.jobs.iter().filter(|job| job.excluded_hosts.contains_key(host)).count();
+            assert_eq!(*job_count, failing_count, "jobs whose setup fails on {host:?}");
         }
-        assert!(self.just_ended.is_empty(), "nobody has looked at what ended");
+        assert!(self.finish_events.is_empty(), "unprocessed finish events");
     }
 }
 
-impl Index<JobId> for Jobs {
-    type Output = Job;
+impl Index<JobId> for JobTable {
+    type Output = ManagedJob;
 
-    fn index(&self, job: JobId) -> &Job {
-        &self.all[job.0 as usize]
+    fn index(&self, job: JobId) -> &ManagedJob {
+        &self.jobs[job.0 as usize]
     }
 }
 
-impl Index<TaskId> for Jobs {
+impl Index<TaskId> for JobTable {
     type Output = Task;
 
     fn index(&self, task: TaskId) -> &Task {
@@ -350,7 +367,7 @@ impl Index<TaskId> for Jobs {
     }
 }
 
-impl IndexMut<TaskId> for Jobs {
+impl IndexMut<TaskId> for JobTable {
     fn index_mut(&mut self, task: TaskId) -> &mut Task {
         &mut self.job_mut(task.job).tasks[task.index]
     }

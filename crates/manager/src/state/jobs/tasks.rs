@@ -1,12 +1,14 @@
-//! The tasks of one job. Tasks at its beginning that are over are forgotten, except for their ends, which are kept as
-//! runs of equal ends. So a job that grows for ever takes little memory.
+//! The tasks of one job.
+//!
+//! Leading tasks that have finished are compacted: only their final states are retained, run-length encoded. A job that
+//! grows indefinitely therefore uses little memory.
 
 use std::collections::VecDeque;
 use std::ops::{Index, IndexMut};
 
 use titan_proto::id::AttemptId;
 
-const COMPLETED: Task = Task { state: TaskState::Completed, tried: 0, failures: 0, losses: 0 };
+const COMPLETED: Task = Task { state: TaskState::Completed, attempt_count: 0, failures: 0, losses: 0 };
 const FAILED: Task = Task { state: TaskState::Failed, ..COMPLETED };
 const CANCELLED: Task = Task { state: TaskState::Cancelled, ..COMPLETED };
 
@@ -15,10 +17,10 @@ const CANCELLED: Task = Task { state: TaskState::Cancelled, ..COMPLETED };
 pub(crate) struct Task {
     pub(super) state: TaskState,
     /// Number of attempts that were started.
-    pub(crate) tried: u32,
-    /// Number of attempts that failed by themselves.
+    pub(crate) attempt_count: u32,
+    /// Number of attempts that failed through the task's fault.
     pub(crate) failures: u32,
-    /// Number of attempts that were lost with their worker while they ran.
+    /// Number of attempts that were running when their worker was lost.
     pub(crate) losses: u32,
 }
 
@@ -26,55 +28,56 @@ pub(crate) struct Task {
 pub(crate) enum TaskState {
     #[default]
     Pending,
-    /// SCHEDULED or RUNNING: its attempts know which.
-    Live(Live),
-    /// An attempt has run well, and its files are being put in their places. People see the task as RUNNING.
+    /// SCHEDULED or RUNNING, depending on the phases of the attempts.
+    Live(LiveAttempts),
+    /// An attempt succeeded, and its output files are being committed. Shown to the user as RUNNING.
     Committing,
     Completed,
     Failed,
     Cancelled,
 }
 
-/// The live attempts of a task. There are two only if the task may run twice at once, or if one of them has ended and
-/// only its outcome is missing.
+/// The attempts whose outcomes can still affect a task. There are two only if attempts may overlap, or if one has
+/// exited and its outcome is outstanding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Live {
+pub(crate) struct LiveAttempts {
     pub(crate) first: AttemptId,
     pub(crate) second: Option<AttemptId>,
 }
 
 impl TaskState {
-    /// Returns the live attempts.
-    pub(crate) fn live(self) -> impl Iterator<Item = AttemptId> {
+    pub(crate) fn live_attempts(self) -> impl Iterator<Item = AttemptId> {
         let (first, second) = match self {
-            Self::Live(Live { first, second }) => (Some(first), second),
+            Self::Live(LiveAttempts { first, second }) => (Some(first), second),
             _ => (None, None),
         };
         first.into_iter().chain(second)
     }
 
     /// Returns the state with one more live attempt.
-    pub(super) fn with(self, attempt: AttemptId) -> Self {
+    pub(super) fn with_attempt(self, attempt: AttemptId) -> Self {
         match self {
-            Self::Pending => Self::Live(Live { first: attempt, second: None }),
-            Self::Live(Live { first, second: None }) => Self::Live(Live { first, second: Some(attempt) }),
-            other => panic!("an attempt is added to a task that can't have it: {other:?}"),
+            Self::Pending => Self::Live(LiveAttempts { first: attempt, second: None }),
+            Self::Live(LiveAttempts { first, second: None }) => {
+                Self::Live(LiveAttempts { first, second: Some(attempt) })
+            }
+            other => panic!("cannot add an attempt to a task in this state: {other:?}"),
         }
     }
 
-    /// Returns the state without that live attempt.
-    pub(super) fn without(self, attempt: AttemptId) -> Self {
-        let only = |first| Self::Live(Live { first, second: None });
+    /// Returns the state without this live attempt.
+    pub(super) fn without_attempt(self, attempt: AttemptId) -> Self {
+        let single_attempt = |first| Self::Live(LiveAttempts { first, second: None });
         match self {
-            Self::Live(Live { first, second: Some(second) }) if first == attempt => only(second),
-            Self::Live(Live { first, second: Some(second) }) if second == attempt => only(first),
-            Self::Live(Live { first, second: None }) if first == attempt => Self::Pending,
-            other => panic!("{attempt} is no live attempt of {other:?}"),
+            Self::Live(LiveAttempts { first, second: Some(second) }) if first == attempt => single_attempt(second),
+            Self::Live(LiveAttempts { first, second: Some(second) }) if second == attempt => single_attempt(first),
+            Self::Live(LiveAttempts { first, second: None }) if first == attempt => Self::Pending,
+            other => panic!("{attempt} is not a live attempt of {other:?}"),
         }
     }
 
-    /// Returns true if nothing more is tried: the state is final, or will be when the task's files are in their places.
-    pub(crate) fn is_over(self) -> bool {
+    /// Returns true if the task needs no more attempts: its state is final, or will be once its outputs are committed.
+    pub(crate) fn is_done_running(self) -> bool {
         self.is_final() || self == Self::Committing
     }
 
@@ -83,29 +86,29 @@ impl TaskState {
     }
 }
 
-/// Tasks by their index.
+/// A job's tasks, by index.
 #[derive(Debug, Default)]
-pub(crate) struct Tasks {
-    /// Ends of forgotten tasks, as runs: the index after the last task of a run, and the end that they share.
-    forgotten: Vec<(u32, TaskState)>,
-    /// The first task that isn't forgotten.
-    first: u32,
-    known: VecDeque<Task>,
+pub(crate) struct TaskList {
+    /// Final states of the compacted tasks, as pairs of a run's exclusive end index and its state.
+    compacted_runs: Vec<(u32, TaskState)>,
+    /// Number of compacted tasks, which is also the index of the first task in `entries`.
+    compacted_len: u32,
+    entries: VecDeque<Task>,
 }
 
-impl Tasks {
-    /// Returns the number of tasks, forgotten ones included.
+impl TaskList {
+    /// Returns the number of tasks, including compacted ones.
     pub(crate) fn len(&self) -> usize {
-        self.first as usize + self.known.len()
+        self.compacted_len as usize + self.entries.len()
     }
 
-    /// Returns a task, if it exists. Of a forgotten task only the state is true.
+    /// Returns a task, if it exists. For a compacted task, only the state is accurate; the counters are zero.
     pub(crate) fn get(&self, index: u32) -> Option<&Task> {
-        match index.checked_sub(self.first) {
-            Some(place) => self.known.get(place as usize),
+        match index.checked_sub(self.compacted_len) {
+            Some(offset) => self.entries.get(offset as usize),
             None => {
-                let run = self.forgotten.partition_point(|(end, _)| *end <= index);
-                Some(match self.forgotten[run].1 {
+                let run_index = self.compacted_runs.partition_point(|(run_end, _)| *run_end <= index);
+                Some(match self.compacted_runs[run_index].1 {
                     TaskState::Failed => &FAILED,
                     TaskState::Cancelled => &CANCELLED,
                     _ => &COMPLETED,
@@ -114,51 +117,51 @@ impl Tasks {
         }
     }
 
-    /// Adds that many new tasks, and forgets those at the beginning that are over.
-    pub(crate) fn grow(&mut self, tasks: u32) {
-        while let Some(ended) = self.known.front().map(|task| task.state).filter(|state| state.is_final()) {
-            self.known.pop_front();
-            self.first += 1;
-            match self.forgotten.last_mut() {
-                Some((end, state)) if *state == ended => *end = self.first,
-                _ => self.forgotten.push((self.first, ended)),
+    /// Appends `count` new tasks, and compacts the leading tasks that have finished.
+    pub(crate) fn grow(&mut self, count: u32) {
+        while let Some(final_state) = self.entries.front().map(|task| task.state).filter(|state| state.is_final()) {
+            self.entries.pop_front();
+            self.compacted_len += 1;
+            match self.compacted_runs.last_mut() {
+                Some((run_end, state)) if *state == final_state => *run_end = self.compacted_len,
+                _ => self.compacted_runs.push((self.compacted_len, final_state)),
             }
         }
-        self.known.extend(std::iter::repeat_n(Task::default(), tasks as usize));
+        self.entries.extend(std::iter::repeat_n(Task::default(), count as usize));
     }
 
-    /// Makes a task PENDING again, even if it was forgotten.
+    /// Makes a task PENDING again, even if it was compacted.
     pub(crate) fn reopen(&mut self, index: u32) {
-        while self.first > index {
-            self.known.push_front(self[self.first - 1].clone());
-            self.first -= 1;
+        while self.compacted_len > index {
+            self.entries.push_front(self[self.compacted_len - 1].clone());
+            self.compacted_len -= 1;
         }
-        let runs = self.forgotten.partition_point(|(end, _)| *end < self.first);
-        self.forgotten.truncate(runs + 1);
-        if let Some((end, _)) = self.forgotten.last_mut() {
-            *end = self.first;
+        let last_run_index = self.compacted_runs.partition_point(|(run_end, _)| *run_end < self.compacted_len);
+        self.compacted_runs.truncate(last_run_index + 1);
+        if let Some((run_end, _)) = self.compacted_runs.last_mut() {
+            *run_end = self.compacted_len;
         }
-        self[index] = Task { tried: self[index].tried, ..Task::default() };
+        self[index] = Task { attempt_count: self[index].attempt_count, ..Task::default() };
     }
 
-    /// Returns all tasks, forgotten ones included.
+    /// Returns all tasks, including compacted ones.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Task> {
         (0..self.len() as u32).filter_map(|index| self.get(index))
     }
 }
 
-impl Index<u32> for Tasks {
+impl Index<u32> for TaskList {
     type Output = Task;
 
     fn index(&self, index: u32) -> &Task {
-        self.get(index).expect("a task that is named is there")
+        self.get(index).expect("the task index is in range")
     }
 }
 
-impl IndexMut<u32> for Tasks {
+impl IndexMut<u32> for TaskList {
     fn index_mut(&mut self, index: u32) -> &mut Task {
-        let place = index.checked_sub(self.first).expect("a task that is over doesn't change");
-        &mut self.known[place as usize]
+        let offset = index.checked_sub(self.compacted_len).expect("a compacted task is never modified");
+        &mut self.entries[offset as usize]
     }
 }
 
@@ -167,28 +170,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_over_is_remembered_in_runs() {
-        let mut tasks = Tasks::default();
-        let ends = [TaskState::Completed, TaskState::Completed, TaskState::Failed, TaskState::Cancelled];
-        for (index, end) in ends.into_iter().cycle().take(400).enumerate() {
+    fn finished_prefix_is_run_length_encoded() {
+        let mut tasks = TaskList::default();
+        let final_states = [TaskState::Completed, TaskState::Completed, TaskState::Failed, TaskState::Cancelled];
+        for (index, state) in final_states.into_iter().cycle().take(400).enumerate() {
             tasks.grow(1);
-            tasks[index as u32].state = end;
+            tasks[index as u32].state = state;
         }
         tasks.grow(1);
-        assert_eq!((tasks.len(), tasks.known.len(), tasks.forgotten.len()), (401, 1, 300));
-        for (index, end) in ends.into_iter().cycle().take(400).enumerate() {
-            assert_eq!(tasks[index as u32].state, end, "task {index}");
+        assert_eq!((tasks.len(), tasks.entries.len(), tasks.compacted_runs.len()), (401, 1, 300));
+        for (index, state) in final_states.into_iter().cycle().take(400).enumerate() {
+            assert_eq!(tasks[index as u32].state, state, "task {index}");
         }
         assert_eq!(tasks.iter().filter(|task| task.state.is_final()).count(), 400);
         assert!(tasks.get(401).is_none());
     }
 
     #[test]
-    fn what_runs_keeps_all_after_it() {
-        let mut tasks = Tasks::default();
+    fn unfinished_task_prevents_compaction_of_later_tasks() {
+        let mut tasks = TaskList::default();
         tasks.grow(3);
         tasks[1].state = TaskState::Completed;
         tasks.grow(1);
-        assert_eq!((tasks.len(), tasks.known.len()), (4, 4));
+        assert_eq!((tasks.len(), tasks.entries.len()), (4, 4));
     }
 }

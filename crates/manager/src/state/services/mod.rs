@@ -1,4 +1,4 @@
-//! What the manager knows about services beyond their jobs: who needs them, and where their replicas are ready.
+//! The state of services: which jobs need them, and where their replicas are ready.
 
 mod updates;
 
@@ -6,24 +6,27 @@ use std::time::Duration;
 
 use titan_collections::{SortedMap, SortedSet};
 use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
-use titan_proto::service::Endpoint;
+use titan_proto::service::ServiceEndpoint;
 use titan_proto::time::Timestamp;
 
-use super::recovery::Recovery;
-use crate::effect::{Effect, Record};
-use crate::event::{Dependency, JobSpec};
-use crate::journal::past::schedule::{PastService, Update};
-use crate::saved::Saved;
+use super::recovery::RecoveryTracker;
+use crate::effect::{ManagerEffect, ManagerRecord};
+use crate::event::{JobDependency, JobSpec};
+use crate::journal::recovered::schedule::{RecoveredService, RollingUpdate};
+use crate::saved_state::SavedState;
 
-/// Time for which a replica has to be ready so that its failures before that are forgotten.
-const STEADY_SPAN: Duration = Duration::from_secs(60);
+/// Once a replica has been ready for this long, its earlier failures are forgotten.
+const STABILITY_THRESHOLD: Duration = Duration::from_secs(60);
 
-/// All services. Only live attempts are ready or leaving, and a service that has left [`Stage::Running`] never returns to it.
+/// The state of all services.
+///
+/// Invariants: only live attempts are ready or being replaced, and a service never returns to
+/// [`ServicePhase::Running`].
 #[derive(Debug, Default)]
-pub(crate) struct Services {
-    all: SortedMap<JobId, Service>,
-    has_other_jobs: bool,
-    /// Number of other jobs that aren't over.
+pub(crate) struct ServiceTable {
+    services: SortedMap<JobId, ManagedService>,
+    has_regular_jobs: bool,
+    /// Number of unfinished jobs that are not services.
     unfinished_jobs: usize,
     /// Services that are moving off draining hosts, and the services that depend on them.
     moving: SortedSet<JobId>,
@@ -31,233 +34,244 @@ pub(crate) struct Services {
 
 /// The lifecycle of a service.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum Stage {
+enum ServicePhase {
     #[default]
     Running,
-    /// Its replicas were told to exit only because the batch stops. They restart when it is resumed.
+    /// The replicas were asked to exit only because the batch is stopping. They restart when it is resumed.
     Stopped,
-    /// Nothing needs it any more, so its replicas are COMPLETED when they exit.
+    /// The service is no longer needed, so its replicas become COMPLETED when they exit.
     Retired,
 }
 
 #[derive(Debug, Default)]
-struct Service {
-    stage: Stage,
-    /// Number of replicas that have to be ready.
-    enough: usize,
-    ready: SortedMap<u32, Ready>,
-    /// Number of unfinished jobs that depend on it; `None` if no job does.
-    needed_by: Option<usize>,
-    /// Reason why a replica can't be kept up.
-    failure: Option<String>,
-    /// Attempts that were told to stop so that another attempt can take their place.
-    leaving: SortedSet<AttemptId>,
-    update: Update,
-    /// Place where each replica was ready last.
-    last: SortedMap<u32, Endpoint>,
-    /// Reason of each replica's last failure.
-    failures: SortedMap<u32, String>,
-    /// The attempt of each replica that became ready last, and when. An adopted one may not have reported that again yet.
+struct ManagedService {
+    phase: ServicePhase,
+    /// Number of replicas that must be ready for the service to be up.
+    min_ready: usize,
+    ready_replicas: SortedMap<u32, ReadyReplica>,
+    /// Number of unfinished jobs that depend on the service, or `None` if it never had dependents.
+    dependent_count: Option<usize>,
+    /// Why a replica has failed permanently.
+    permanent_failure: Option<String>,
+    /// Attempts that were asked to stop so that new attempts can replace them.
+    replaced_attempts: SortedSet<AttemptId>,
+    update: RollingUpdate,
+    /// The endpoint at which each replica was last ready.
+    last_endpoints: SortedMap<u32, ServiceEndpoint>,
+    /// The reason for each replica's last failure.
+    last_failures: SortedMap<u32, String>,
+    /// The attempt of each replica that most recently became ready, and when. An adopted attempt may not have reported
+    /// its readiness to this manager yet.
     ready_since: SortedMap<u32, (AttemptId, Timestamp)>,
-    /// True if an earlier manager may have given out addresses that the log does not have, as in format 3.
+    /// Whether a previous manager may have published addresses without journaling them, as in batch format 3.
     may_have_unlogged_endpoints: bool,
-    /// Set if an earlier manager has shut it down, to true if it was retired.
+    /// Set if a previous manager shut the service down. The value is true if the service was retired.
     was_retired: Option<bool>,
 }
 
 /// A replica that is ready.
 #[derive(Debug, Clone)]
-pub(crate) struct Ready {
+pub(crate) struct ReadyReplica {
     pub(crate) attempt: AttemptId,
-    pub(crate) endpoint: Endpoint,
+    pub(crate) endpoint: ServiceEndpoint,
 }
 
-/// How the address of a replica that has become ready compares with the one that was given out.
+/// How the address of a newly ready replica compares with the previously published one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Address {
-    Same,
-    Moved,
-    /// An earlier manager may have given out another address without logging it.
-    Unlogged,
+pub(crate) enum AddressChange {
+    Unchanged,
+    Changed,
+    /// A previous manager may have published another address without journaling it.
+    Unknown,
 }
 
-impl Services {
+impl ServiceTable {
     /// Registers a job that was just submitted, and restores it if it is a service.
     pub(crate) fn add_job(
         &mut self,
         job: JobId,
         spec: &JobSpec,
-        recovery: &mut Recovery,
+        recovery: &mut RecoveryTracker,
         epoch: Epoch,
         now: Timestamp,
     ) {
-        if let Some(serves) = &spec.service {
-            let unreached = recovery.outdated_replicas(job);
-            let PastService { endpoints, mut ready_since, update, is_retired } =
-                recovery.schedule().services.remove(&job).unwrap_or_default();
+        if let Some(service_spec) = &spec.service {
+            let unreachable_replicas = recovery.outdated_replicas(job);
+            let RecoveredService { endpoints, mut ready_since, update, was_retired } =
+                recovery.schedule_mut().services.remove(&job).unwrap_or_default();
             ready_since.values_mut().for_each(|(_, since)| *since = now.min(*since));
-            let service = Service {
-                enough: serves.enough as usize,
+            let service = ManagedService {
+                min_ready: service_spec.min_ready as usize,
                 may_have_unlogged_endpoints: epoch > Epoch(1) && endpoints.is_empty(),
-                update: Update { unreached, ..update },
-                last: endpoints,
-                failures: recovery.schedule().last_failures.remove(&job).unwrap_or_default(),
+                update: RollingUpdate { unreachable_replicas, ..update },
+                last_endpoints: endpoints,
+                last_failures: recovery.schedule_mut().last_failures.remove(&job).unwrap_or_default(),
                 ready_since,
-                was_retired: is_retired,
-                ..Service::default()
+                was_retired,
+                ..ManagedService::default()
             };
-            self.all.insert(job, service);
+            self.services.insert(job, service);
         }
-        self.has_other_jobs |= spec.service.is_none();
-        self.add_user(job, &spec.after);
+        self.has_regular_jobs |= spec.service.is_none();
+        self.add_user(job, &spec.dependencies);
     }
 
-    /// Counts a job that is new or runs again as a user of the services that it depends on.
-    pub(crate) fn add_user(&mut self, job: JobId, after: &[Dependency]) {
-        self.count_user(job, after, |count| *count += 1);
+    /// Registers a new or reopened job as a user of the services that it depends on.
+    pub(crate) fn add_user(&mut self, job: JobId, dependencies: &[JobDependency]) {
+        self.update_user_counts(job, dependencies, |count| *count += 1);
     }
 
-    /// Undoes [`Services::add_user`], because the job is over.
-    pub(crate) fn remove_user(&mut self, job: JobId, after: &[Dependency]) {
-        self.count_user(job, after, |count| *count -= 1);
+    /// Undoes [`ServiceTable::add_user`] when the job has finished.
+    pub(crate) fn remove_user(&mut self, job: JobId, dependencies: &[JobDependency]) {
+        self.update_user_counts(job, dependencies, |count| *count -= 1);
     }
 
-    fn count_user(&mut self, job: JobId, after: &[Dependency], change: fn(&mut usize)) {
+    fn update_user_counts(&mut self, job: JobId, dependencies: &[JobDependency], update: fn(&mut usize)) {
         if !self.contains(job) {
-            change(&mut self.unfinished_jobs);
+            update(&mut self.unfinished_jobs);
         }
-        for after in after {
-            if let Some(service) = self.all.get_mut(&after.job) {
-                change(service.needed_by.get_or_insert(0));
+        for dependency in dependencies {
+            if let Some(service) = self.services.get_mut(&dependency.job) {
+                update(service.dependent_count.get_or_insert(0));
             }
         }
     }
 
-    /// Returns the last running service that nothing needs any more.
-    pub(crate) fn unneeded(&self, is_stopping: bool) -> Option<JobId> {
-        // Without other jobs, services run until somebody stops them.
-        let is_time = self.unfinished_jobs == 0 && (self.has_other_jobs || is_stopping);
-        let is_unneeded = |it: &Service| it.stage == Stage::Running && it.needed_by.map_or(is_time, |jobs| jobs == 0);
-        self.all.iter().rev().find(|(_, service)| is_unneeded(service)).map(|(job, _)| *job)
+    /// Returns the last running service that is no longer needed.
+    pub(crate) fn next_unneeded(&self, is_stopping: bool) -> Option<JobId> {
+        // In a batch that has only services, they run until the batch is stopped.
+        let is_batch_done = self.unfinished_jobs == 0 && (self.has_regular_jobs || is_stopping);
+        let is_unneeded = |service: &ManagedService| {
+            service.phase == ServicePhase::Running && service.dependent_count.map_or(is_batch_done, |count| count == 0)
+        };
+        self.services.iter().rev().find(|(_, service)| is_unneeded(service)).map(|(job, _)| *job)
     }
 
-    /// Shuts a service down. Returns whether it is retired, on which the decision of an earlier manager prevails.
+    /// Shuts a service down and returns whether it is retired. A previous manager's decision overrides `is_retired`.
     pub(crate) fn shut_down(&mut self, job: JobId, is_retired: bool) -> bool {
         let service = self.service_mut(job);
-        service.stage = if service.was_retired.unwrap_or(is_retired) { Stage::Retired } else { Stage::Stopped };
-        service.stage == Stage::Retired
+        service.phase =
+            if service.was_retired.unwrap_or(is_retired) { ServicePhase::Retired } else { ServicePhase::Stopped };
+        service.phase == ServicePhase::Retired
     }
 
-    /// Returns true if an earlier manager has shut a service down. All tasks that need it had finished or were cancelled by then.
+    /// Returns true if a previous manager shut the service down. All tasks that need it had finished or were cancelled
+    /// by then.
     pub(crate) fn was_shut_down(&self, job: JobId) -> bool {
-        self.all.get(&job).is_some_and(|service| service.was_retired.is_some())
+        self.services.get(&job).is_some_and(|service| service.was_retired.is_some())
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.all.is_empty()
+        self.services.is_empty()
     }
 
     pub(crate) fn contains(&self, job: JobId) -> bool {
-        self.all.contains_key(&job)
+        self.services.contains_key(&job)
     }
 
     pub(crate) fn ids(&self) -> impl Iterator<Item = JobId> {
-        self.all.keys().copied()
+        self.services.keys().copied()
     }
 
     pub(crate) fn is_running(&self, job: JobId) -> bool {
-        self.all.get(&job).is_some_and(|service| service.stage == Stage::Running)
+        self.services.get(&job).is_some_and(|service| service.phase == ServicePhase::Running)
     }
 
     pub(crate) fn is_retired(&self, job: JobId) -> bool {
-        self.all.get(&job).is_some_and(|service| service.stage == Stage::Retired)
+        self.services.get(&job).is_some_and(|service| service.phase == ServicePhase::Retired)
     }
 
     /// Returns true if enough replicas of a service are ready.
     pub(crate) fn is_up(&self, job: JobId) -> bool {
-        self.all.get(&job).is_some_and(|service| service.ready.len() >= service.enough)
+        self.services.get(&job).is_some_and(|service| service.ready_replicas.len() >= service.min_ready)
     }
 
     /// Returns the first service among these dependencies that is not up.
-    pub(crate) fn first_down(&self, after: &[Dependency]) -> Option<JobId> {
-        after.iter().map(|after| after.job).find(|job| self.contains(*job) && !self.is_up(*job))
+    pub(crate) fn first_down(&self, dependencies: &[JobDependency]) -> Option<JobId> {
+        dependencies.iter().map(|dependency| dependency.job).find(|job| self.contains(*job) && !self.is_up(*job))
     }
 
-    pub(crate) fn ready(&self, task: TaskId) -> Option<&Ready> {
-        self.all.get(&task.job)?.ready.get(&task.index)
+    pub(crate) fn ready_replica(&self, task: TaskId) -> Option<&ReadyReplica> {
+        self.services.get(&task.job)?.ready_replicas.get(&task.index)
     }
 
-    /// Records that a replica is ready. Returns `None` if it already was, at this address.
+    /// Records that a replica is ready. Returns `None` if it was already ready at this address.
     pub(crate) fn set_ready(
         &mut self,
         task: TaskId,
-        ready: Ready,
+        replica: ReadyReplica,
         epoch: Epoch,
         now: Timestamp,
-        effects: &mut Vec<Effect>,
-    ) -> Option<Address> {
-        let service = self.all.get_mut(&task.job)?;
-        let Ready { attempt, endpoint } = ready.clone();
-        if service.ready_since.get(&task.index).is_none_or(|(known, _)| *known != attempt) {
+        effects: &mut Vec<ManagerEffect>,
+    ) -> Option<AddressChange> {
+        let service = self.services.get_mut(&task.job)?;
+        let ReadyReplica { attempt, endpoint } = replica.clone();
+        if service.ready_since.get(&task.index).is_none_or(|(ready_attempt, _)| *ready_attempt != attempt) {
             service.ready_since.insert(task.index, (attempt, now));
-            effects.push(Effect::Record(Record::Saved(Saved::Ready { task, attempt, endpoint: endpoint.clone() })));
+            effects.push(ManagerEffect::Record(ManagerRecord::Saved(SavedState::ReplicaReady {
+                task,
+                attempt,
+                endpoint: endpoint.clone(),
+            })));
         }
-        if service.ready.insert(task.index, ready).is_some_and(|before| before.endpoint == endpoint) {
+        if service.ready_replicas.insert(task.index, replica).is_some_and(|previous| previous.endpoint == endpoint) {
             return None;
         }
-        Some(match service.last.insert(task.index, endpoint.clone()) {
-            Some(last) if last != endpoint => Address::Moved,
-            None if service.may_have_unlogged_endpoints && attempt.epoch == epoch => Address::Unlogged,
-            _ => Address::Same,
+        Some(match service.last_endpoints.insert(task.index, endpoint.clone()) {
+            Some(last_endpoint) if last_endpoint != endpoint => AddressChange::Changed,
+            None if service.may_have_unlogged_endpoints && attempt.epoch == epoch => AddressChange::Unknown,
+            _ => AddressChange::Unchanged,
         })
     }
 
     /// Forgets an attempt that is no longer live. Returns true if it was a ready replica.
     pub(crate) fn remove_attempt(&mut self, task: TaskId, attempt: AttemptId) -> bool {
-        let Some(service) = self.all.get_mut(&task.job) else { return false };
-        service.leaving.remove(&attempt);
-        let was_ready = service.ready.get(&task.index).is_some_and(|ready| ready.attempt == attempt);
-        was_ready && service.ready.remove(&task.index).is_some()
+        let Some(service) = self.services.get_mut(&task.job) else { return false };
+        service.replaced_attempts.remove(&attempt);
+        let was_ready = service.ready_replicas.get(&task.index).is_some_and(|replica| replica.attempt == attempt);
+        was_ready && service.ready_replicas.remove(&task.index).is_some()
     }
 
     /// Returns true if this attempt of a replica has been ready for so long that earlier failures no longer count.
-    pub(crate) fn is_steady(&self, task: TaskId, attempt: AttemptId, now: Timestamp) -> bool {
-        let ready = self.all.get(&task.job).and_then(|service| service.ready_since.get(&task.index));
-        ready.is_some_and(|&(ready, since)| ready == attempt && now.since(since) >= STEADY_SPAN)
+    pub(crate) fn is_stable(&self, task: TaskId, attempt: AttemptId, now: Timestamp) -> bool {
+        let ready_since = self.services.get(&task.job).and_then(|service| service.ready_since.get(&task.index));
+        ready_since
+            .is_some_and(|&(ready_attempt, since)| ready_attempt == attempt && now.since(since) >= STABILITY_THRESHOLD)
     }
 
-    /// Notes why an attempt at a replica has failed.
-    pub(crate) fn note_replica_failed(&mut self, task: TaskId, reason: &str) {
-        if let Some(service) = self.all.get_mut(&task.job) {
-            service.failures.insert(task.index, reason.to_owned());
+    /// Records why an attempt of a replica failed.
+    pub(crate) fn record_replica_failure(&mut self, task: TaskId, reason: &str) {
+        if let Some(service) = self.services.get_mut(&task.job) {
+            service.last_failures.insert(task.index, reason.to_owned());
         }
     }
 
-    /// Returns why a replica that isn't ready has failed last.
+    /// Returns the reason for a replica's last failure, unless the replica is ready.
     pub(crate) fn last_failure(&self, task: TaskId) -> Option<&str> {
-        let service = self.all.get(&task.job).filter(|service| !service.ready.contains_key(&task.index))?;
-        service.failures.get(&task.index).map(String::as_str)
+        let service =
+            self.services.get(&task.job).filter(|service| !service.ready_replicas.contains_key(&task.index))?;
+        service.last_failures.get(&task.index).map(String::as_str)
     }
 
-    /// Notes why a replica can't be kept up.
-    pub(crate) fn note_service_failed(&mut self, task: TaskId, reason: &str) {
-        if let Some(service) = self.all.get_mut(&task.job) {
-            service.failure.get_or_insert_with(|| reason.to_owned());
+    /// Records why a replica has failed permanently. Only the first reason is retained.
+    pub(crate) fn record_permanent_failure(&mut self, task: TaskId, reason: &str) {
+        if let Some(service) = self.services.get_mut(&task.job) {
+            service.permanent_failure.get_or_insert_with(|| reason.to_owned());
         }
     }
 
-    /// Returns why a service cannot be kept up. `None`: the job is not a service.
-    pub(crate) fn failure(&self, job: JobId) -> Option<&str> {
-        Some(self.all.get(&job)?.failure.as_deref().unwrap_or("the service was cancelled"))
+    /// Returns why a service is permanently unavailable, or `None` if the job is not a service.
+    pub(crate) fn failure_reason(&self, job: JobId) -> Option<&str> {
+        Some(self.services.get(&job)?.permanent_failure.as_deref().unwrap_or("the service was cancelled"))
     }
 
-    /// Returns the attempts of a service that are ready or leaving.
+    /// Returns the attempts of a service that are ready or being replaced.
     pub(crate) fn attempts(&self, job: JobId) -> impl Iterator<Item = AttemptId> {
-        let service = &self.all[&job];
-        service.ready.values().map(|ready| ready.attempt).chain(service.leaving.iter().copied())
+        let service = &self.services[&job];
+        service.ready_replicas.values().map(|replica| replica.attempt).chain(service.replaced_attempts.iter().copied())
     }
 
-    fn service_mut(&mut self, job: JobId) -> &mut Service {
-        self.all.get_mut(&job).expect("the job is a service")
+    fn service_mut(&mut self, job: JobId) -> &mut ManagedService {
+        self.services.get_mut(&job).expect("the job is a service")
     }
 }

@@ -1,159 +1,170 @@
-//! The attempts that workers hold.
+//! The attempts that are assigned to workers.
 
 use titan_collections::{SortedMap, SortedSet};
 use titan_proto::id::{AttemptId, Epoch, TaskId};
 use titan_proto::message::ToAgent;
 use titan_proto::time::Timestamp;
 
-use super::Workers;
-use crate::effect::Effect;
-use crate::event::{Request, WorkerId};
-use crate::state::jobs::Jobs;
-use crate::worker::{Attempt, Phase, Worker};
+use super::WorkerTable;
+use crate::effect::ManagerEffect;
+use crate::event::{ResourceRequest, WorkerId};
+use crate::state::jobs::JobTable;
+use crate::worker::{AssignedAttempt, AttemptPhase, Worker};
 
-impl Workers {
-    pub(crate) fn attempts(&self) -> &SortedMap<AttemptId, Attempt> {
+impl WorkerTable {
+    pub(crate) fn attempts(&self) -> &SortedMap<AttemptId, AssignedAttempt> {
         &self.attempts
     }
 
-    pub(crate) fn attempt(&self, attempt: AttemptId) -> &Attempt {
+    pub(crate) fn attempt(&self, attempt: AttemptId) -> &AssignedAttempt {
         &self.attempts[&attempt]
     }
 
     /// Returns an attempt if this worker holds it.
-    pub(crate) fn attempt_on(&self, worker: WorkerId, attempt: AttemptId) -> Option<Attempt> {
-        self.attempts.get(&attempt).copied().filter(|held| held.worker == worker)
+    pub(crate) fn attempt_on(&self, worker: WorkerId, attempt: AttemptId) -> Option<AssignedAttempt> {
+        self.attempts.get(&attempt).copied().filter(|assignment| assignment.worker == worker)
     }
 
-    pub(crate) fn attempts_where(&self, is_wanted: impl Fn(&Attempt) -> bool) -> Vec<AttemptId> {
-        self.attempts.iter().filter(|(_, held)| is_wanted(held)).map(|(attempt, _)| *attempt).collect()
+    pub(crate) fn attempts_where(&self, predicate: impl Fn(&AssignedAttempt) -> bool) -> Vec<AttemptId> {
+        self.attempts.iter().filter(|(_, assignment)| predicate(assignment)).map(|(attempt, _)| *attempt).collect()
     }
 
-    pub(crate) fn attempts_of(&self, worker: &Worker) -> impl Iterator<Item = &Attempt> {
+    pub(crate) fn attempts_of(&self, worker: &Worker) -> impl Iterator<Item = &AssignedAttempt> {
         worker.attempts.iter().map(|attempt| &self.attempts[attempt])
     }
 
     /// Returns the attempts that have started since the last tick, each with its start time.
     pub(crate) fn started_since_tick(&self) -> impl Iterator<Item = (AttemptId, Timestamp)> {
-        let starts = self.attempts.iter().filter_map(|(attempt, held)| Some((*attempt, held.since?)));
-        starts.filter(|(_, since)| Some(*since) >= self.last_tick)
+        let starts = self.attempts.iter().filter_map(|(attempt, assignment)| Some((*attempt, assignment.started_at?)));
+        starts.filter(|(_, started_at)| Some(*started_at) >= self.last_tick)
     }
 
-    /// Returns the worker of an attempt, unless it is just being removed.
-    pub(crate) fn holder(&self, attempt: AttemptId) -> Option<&Worker> {
+    /// Returns the worker of an attempt, or `None` if that worker is being removed.
+    pub(crate) fn worker_of(&self, attempt: AttemptId) -> Option<&Worker> {
         self.get(self.attempts.get(&attempt)?.worker)
     }
 
     /// Returns true if the worker of an attempt is HEALTHY.
-    pub(crate) fn is_heard(&self, attempt: AttemptId) -> bool {
-        self.holder(attempt).is_some_and(Worker::is_healthy)
+    pub(crate) fn is_on_healthy_worker(&self, attempt: AttemptId) -> bool {
+        self.worker_of(attempt).is_some_and(Worker::is_healthy)
     }
 
     pub(crate) fn newest_attempt(&self, epoch: Epoch) -> AttemptId {
-        AttemptId { epoch, number: self.started }
+        AttemptId { epoch, number: self.started_count }
     }
 
-    pub(crate) fn recalling(&self) -> u32 {
-        self.recalling
+    pub(crate) fn pending_recalls(&self) -> u32 {
+        self.pending_recalls
     }
 
-    /// Gives a worker a new attempt. Also returns true if the worker does not know the job yet.
+    /// Assigns a new attempt to a worker. Also returns true if the job's definition must be sent to the worker first.
     pub(crate) fn start(
         &mut self,
         epoch: Epoch,
         task: TaskId,
         worker: WorkerId,
-        request: &Request,
+        request: &ResourceRequest,
     ) -> (AttemptId, bool) {
-        self.started += 1;
+        self.started_count += 1;
         let attempt = self.newest_attempt(epoch);
-        self.picked(worker);
-        self.attempts.insert(attempt, Attempt { task, worker, phase: Phase::Scheduled, since: None, has_ended: false });
-        let is_new_job = self.change(worker, |holder| {
-            holder.attempts.insert(attempt);
-            holder.used.add(request);
-            holder.jobs.insert(task.job)
+        self.record_pick(worker);
+        self.attempts.insert(
+            attempt,
+            AssignedAttempt { task, worker, phase: AttemptPhase::Scheduled, started_at: None, has_exited: false },
+        );
+        let is_new_job = self.update(worker, |assignee| {
+            assignee.attempts.insert(attempt);
+            assignee.usage.add(request);
+            assignee.known_jobs.insert(task.job)
         });
         (attempt, is_new_job.expect("the worker is connected"))
     }
 
-    /// Adds an attempt of an earlier manager.
-    pub(crate) fn adopt(&mut self, attempt: AttemptId, held: Attempt, request: &Request) {
-        self.attempts.insert(attempt, held);
-        self.change(held.worker, |holder| {
-            holder.attempts.insert(attempt);
-            if !held.has_ended {
-                holder.used.add(request);
+    /// Adds an attempt that a previous manager started.
+    pub(crate) fn adopt(&mut self, attempt: AttemptId, assignment: AssignedAttempt, request: &ResourceRequest) {
+        self.attempts.insert(attempt, assignment);
+        self.update(assignment.worker, |assignee| {
+            assignee.attempts.insert(attempt);
+            if !assignment.has_exited {
+                assignee.usage.add(request);
             }
         });
     }
 
-    /// Forgets an attempt that its worker doesn't hold any more.
-    pub(crate) fn release(&mut self, attempt: AttemptId, jobs: &Jobs) -> Attempt {
-        let held = self.attempts.remove(&attempt).expect("only held attempts are released");
-        let was_recalled = u32::from(held.phase == Phase::Recalling);
-        self.recalling -= was_recalled;
-        self.change(held.worker, |worker| {
+    /// Removes an attempt that its worker no longer holds, and frees its resources.
+    pub(crate) fn release(&mut self, attempt: AttemptId, jobs: &JobTable) -> AssignedAttempt {
+        let assignment = self.attempts.remove(&attempt).expect("only held attempts are released");
+        let recall_count = u32::from(assignment.phase == AttemptPhase::Recalling);
+        self.pending_recalls -= recall_count;
+        self.update(assignment.worker, |worker| {
             worker.attempts.remove(&attempt);
-            worker.recalled -= was_recalled;
-            if !held.has_ended {
-                worker.used.remove(&jobs[held.task.job].spec.request);
+            worker.pending_recalls -= recall_count;
+            if !assignment.has_exited {
+                worker.usage.remove(&jobs[assignment.task.job].spec.request);
             }
         });
-        held
+        assignment
     }
 
     /// Records a worker's report that an attempt has started. Returns the attempt if this worker holds it.
-    pub(crate) fn note_started(&mut self, worker: WorkerId, attempt: AttemptId, now: Timestamp) -> Option<Attempt> {
-        let held = self.attempts.get_mut(&attempt).filter(|held| held.worker == worker)?;
-        held.since.get_or_insert(now);
-        Some(*held)
+    pub(crate) fn record_started(
+        &mut self,
+        worker: WorkerId,
+        attempt: AttemptId,
+        now: Timestamp,
+    ) -> Option<AssignedAttempt> {
+        let assignment = self.attempts.get_mut(&attempt).filter(|assignment| assignment.worker == worker)?;
+        assignment.started_at.get_or_insert(now);
+        Some(*assignment)
     }
 
-    /// Asks for those of these attempts back that haven't begun.
-    pub(crate) fn recall(&mut self, attempts: impl IntoIterator<Item = AttemptId>, effects: &mut Vec<Effect>) {
+    /// Sends a recall request for each of these attempts that has not started yet.
+    pub(crate) fn recall(&mut self, attempts: impl IntoIterator<Item = AttemptId>, effects: &mut Vec<ManagerEffect>) {
         for attempt in attempts {
-            let Attempt { phase, worker, .. } = self.attempts[&attempt];
-            if phase == Phase::Scheduled {
-                self.set_phase(attempt, Phase::Recalling);
-                effects.push(Effect::Send { worker, message: ToAgent::Recall { attempt } });
+            let AssignedAttempt { phase, worker, .. } = self.attempts[&attempt];
+            if phase == AttemptPhase::Scheduled {
+                self.set_phase(attempt, AttemptPhase::Recalling);
+                effects.push(ManagerEffect::Send { worker, message: ToAgent::Recall { attempt } });
             }
         }
     }
 
-    /// Stops an attempt whose outcome no longer counts.
-    pub(crate) fn cancel(&mut self, attempt: AttemptId, effects: &mut Vec<Effect>) {
-        self.set_phase(attempt, Phase::Cancelling);
-        effects.push(Effect::Send { worker: self.attempts[&attempt].worker, message: ToAgent::Cancel { attempt } });
+    /// Cancels an attempt and ignores its outcome.
+    pub(crate) fn cancel(&mut self, attempt: AttemptId, effects: &mut Vec<ManagerEffect>) {
+        self.set_phase(attempt, AttemptPhase::Cancelling);
+        effects
+            .push(ManagerEffect::Send { worker: self.attempts[&attempt].worker, message: ToAgent::Cancel { attempt } });
     }
 
-    pub(crate) fn set_phase(&mut self, attempt: AttemptId, phase: Phase) {
-        let held = self.attempts.get_mut(&attempt).expect("only held attempts have a phase");
-        let before = std::mem::replace(&mut held.phase, phase);
-        let was = u32::from(before == Phase::Recalling);
-        let is = u32::from(phase == Phase::Recalling);
-        if was != is {
-            self.recalling = self.recalling + is - was;
-            let id = held.worker;
-            self.change(id, |worker| worker.recalled = worker.recalled + is - was);
+    pub(crate) fn set_phase(&mut self, attempt: AttemptId, phase: AttemptPhase) {
+        let assignment = self.attempts.get_mut(&attempt).expect("only held attempts have a phase");
+        let previous = std::mem::replace(&mut assignment.phase, phase);
+        let was_recalling = u32::from(previous == AttemptPhase::Recalling);
+        let is_recalling = u32::from(phase == AttemptPhase::Recalling);
+        if was_recalling != is_recalling {
+            self.pending_recalls = self.pending_recalls + is_recalling - was_recalling;
+            let worker_id = assignment.worker;
+            self.update(worker_id, |worker| {
+                worker.pending_recalls = worker.pending_recalls + is_recalling - was_recalling;
+            });
         }
     }
 
-    /// Panics if the workers and the attempts contradict each other.
-    pub(crate) fn check(&self, epoch: Epoch) {
+    /// Panics if the workers and the attempts are inconsistent.
+    pub(crate) fn check_invariants(&self, epoch: Epoch) {
         self.check_order();
         for (id, attempt) in &self.attempts {
-            let worker = self.get(attempt.worker).unwrap_or_else(|| panic!("{id} is held by nobody"));
+            let worker = self.get(attempt.worker).unwrap_or_else(|| panic!("{id} has no worker"));
             assert!(worker.attempts.contains(id), "{id} is unknown to its worker");
-            assert!(id.epoch != epoch || id.number <= self.started, "{id} was never given out");
+            assert!(id.epoch != epoch || id.number <= self.started_count, "{id} was never started");
         }
-        let is_recalled = |attempt: &&Attempt| attempt.phase == Phase::Recalling;
-        let recalling = self.attempts.values().filter(is_recalled).count();
-        assert_eq!(self.recalling as usize, recalling, "attempts that were asked back");
+        let is_being_recalled = |attempt: &&AssignedAttempt| attempt.phase == AttemptPhase::Recalling;
+        let total_recalls = self.attempts.values().filter(is_being_recalled).count();
+        assert_eq!(self.pending_recalls as usize, total_recalls, "pending recalls");
         let mut seen: SortedSet<AttemptId> = SortedSet::new();
         for (id, worker) in self.iter() {
-            let recalled = self.attempts_of(worker).filter(is_recalled).count();
-            assert_eq!(worker.recalled as usize, recalled, "what {id:?} was asked for");
+            let worker_recalls = self.attempts_of(worker).filter(is_being_recalled).count();
+            assert_eq!(worker.pending_recalls as usize, worker_recalls, "pending recalls of {id:?}");
             for attempt in &worker.attempts {
                 assert!(seen.insert(*attempt), "{attempt} is held twice");
                 assert_eq!(self.attempts[attempt].worker, id, "{attempt}");

@@ -1,5 +1,7 @@
-//! Keeps the workers in the order in which they are asked for room: first those with a free slot, as the policy ranks them,
-//! then those with short queues. So a placement looks at few workers, however many there are.
+//! The connected workers, sorted for placement.
+//!
+//! Workers with a free slot come first, in the order of the placement policy, followed by the others in order of queue
+//! length. A placement therefore examines only a few workers, regardless of the cluster size.
 
 mod attempts;
 
@@ -11,46 +13,47 @@ use titan_proto::id::{AttemptId, JobId};
 use titan_proto::message::{GpuStatus, MAX_REASON_CHARS};
 use titan_proto::time::Timestamp;
 
-use crate::config::Config;
+use crate::config::ManagerConfig;
 use crate::event::WorkerId;
-use crate::policy::{PolicyKind, Rank, SHARE_BITS, share};
-use crate::worker::{Attempt, Liveness, Load, Worker};
+use crate::policy::{PlacementPolicy, RATIO_FRACTION_BITS, WorkerRank, fixed_point_ratio};
+use crate::worker::{AssignedAttempt, Liveness, Worker, WorkerLoad};
 
-/// All workers and their attempts. Only these methods change either, so a worker's place in the order and the resources that
-/// it uses always match its attempts.
+/// All workers and their attempts. Both change only through this type's methods, which keep each worker's sort key and
+/// resource usage consistent with its attempts.
 #[derive(Debug, Default)]
-pub(crate) struct Workers {
+pub(crate) struct WorkerTable {
     workers: SortedMap<WorkerId, Worker>,
-    policy: PolicyKind,
-    /// The worker that got the last task, if workers take turns.
-    last: Option<WorkerId>,
-    /// All HEALTHY workers.
-    order: SortedSet<(Place, WorkerId)>,
-    /// Number of workers for each number of slots.
-    slots: SortedMap<u32, usize>,
-    attempts: SortedMap<AttemptId, Attempt>,
-    /// Number of attempts that were asked back and for which no answer has come.
-    recalling: u32,
+    policy: PlacementPolicy,
+    /// The worker that got the last task. Set only under the round-robin policy.
+    last_picked: Option<WorkerId>,
+    /// All HEALTHY workers, in placement order.
+    order: SortedSet<(WorkerSortKey, WorkerId)>,
+    /// Number of workers for each slot count.
+    count_by_slots: SortedMap<u32, usize>,
+    attempts: SortedMap<AttemptId, AssignedAttempt>,
+    /// Number of recall requests that have not been answered yet.
+    pending_recalls: u32,
     /// Number of attempts that this manager has started.
-    started: u32,
-    /// When the workers were last checked for silence.
+    started_count: u32,
+    /// When the workers were last checked for timeouts.
     last_tick: Option<Timestamp>,
 }
 
-/// Place of a HEALTHY worker in the order.
+/// The position of a HEALTHY worker in the placement order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Place {
-    /// A slot is free. The policy gives the worker this rank.
-    Idle(Rank),
-    /// No slot is free. The queue has this length for each slot; attempts that were asked back don't count.
+enum WorkerSortKey {
+    /// The worker has a free slot, and the policy gives it this rank.
+    Idle(WorkerRank),
+    /// The worker has no free slot. The value is its queue length per slot in fixed point, excluding attempts that are
+    /// being recalled.
     Full(u64),
 }
 
-/// Beginning of the workers without a free slot.
-const FIRST_FULL: (Place, WorkerId) = (Place::Full(0), WorkerId(0));
+/// The lowest possible key of a worker without a free slot.
+const FIRST_FULL: (WorkerSortKey, WorkerId) = (WorkerSortKey::Full(0), WorkerId(0));
 
-impl Workers {
-    pub(crate) fn new(policy: PolicyKind) -> Self {
+impl WorkerTable {
+    pub(crate) fn new(policy: PlacementPolicy) -> Self {
         Self { policy, ..Self::default() }
     }
 
@@ -71,169 +74,179 @@ impl Workers {
         self.workers.values()
     }
 
-    /// Returns the ids of the workers for which that is true.
-    pub(crate) fn which(&self, is_wanted: impl Fn(&Worker) -> bool) -> Vec<WorkerId> {
-        self.iter().filter(|(_, worker)| is_wanted(worker)).map(|(id, _)| id).collect()
+    /// Returns the IDs of the workers that match a predicate.
+    pub(crate) fn ids_where(&self, predicate: impl Fn(&Worker) -> bool) -> Vec<WorkerId> {
+        self.iter().filter(|(_, worker)| predicate(worker)).map(|(id, _)| id).collect()
     }
 
     /// Returns the number of HEALTHY workers.
-    pub(crate) fn healthy(&self) -> usize {
+    pub(crate) fn healthy_count(&self) -> usize {
         self.order.len()
     }
 
     pub(crate) fn insert(&mut self, id: WorkerId, worker: Worker) {
-        *self.slots.entry(worker.capacity.slots).or_default() += 1;
-        self.order.extend(self.place_of(&worker).map(|place| (place, id)));
-        let before = self.workers.insert(id, worker);
-        assert!(before.is_none(), "a worker's name is used once");
+        *self.count_by_slots.entry(worker.capacity.slots).or_default() += 1;
+        self.order.extend(self.sort_key(&worker).map(|key| (key, id)));
+        let previous = self.workers.insert(id, worker);
+        assert!(previous.is_none(), "worker IDs are never reused");
     }
 
     pub(crate) fn remove(&mut self, id: WorkerId) -> Option<Worker> {
         let worker = self.workers.remove(&id)?;
-        self.leave(id, self.place_of(&worker));
-        let alike = self.slots.get_mut(&worker.capacity.slots).expect("it was counted");
-        *alike -= 1;
-        if *alike == 0 {
-            self.slots.remove(&worker.capacity.slots);
+        self.remove_from_order(id, self.sort_key(&worker));
+        let count = self.count_by_slots.get_mut(&worker.capacity.slots).expect("every worker is counted on insertion");
+        *count -= 1;
+        if *count == 0 {
+            self.count_by_slots.remove(&worker.capacity.slots);
         }
         Some(worker)
     }
 
-    /// Records a sign of life. Returns true if the worker was UNHEALTHY.
-    pub(crate) fn note_heard(&mut self, id: WorkerId, now: Timestamp) -> bool {
-        let before = self.change(id, |worker| {
-            worker.last_heard = now;
+    /// Records contact with a worker. Returns true if the worker was UNHEALTHY.
+    pub(crate) fn record_contact(&mut self, id: WorkerId, now: Timestamp) -> bool {
+        let previous = self.update(id, |worker| {
+            worker.last_seen = now;
             std::mem::replace(&mut worker.liveness, Liveness::Healthy)
         });
-        before.is_some_and(|before| before != Liveness::Healthy)
+        previous.is_some_and(|previous| previous != Liveness::Healthy)
     }
 
     pub(crate) fn set_liveness(&mut self, id: WorkerId, liveness: Liveness) {
-        self.change(id, |worker| worker.liveness = liveness);
+        self.update(id, |worker| worker.liveness = liveness);
     }
 
-    /// Records a tick. Returns the time for which this process was suspended, if it was. That does not count as silence,
-    /// because what the workers sent meanwhile is still to be read.
+    /// Records a tick. If this process was suspended since the previous tick, returns for how long.
+    ///
+    /// A suspension does not count toward the workers' timeouts, because the messages that they sent in the meantime
+    /// have not been read yet.
     pub(crate) fn tick(&mut self, now: Timestamp, interval: Duration) -> Option<Duration> {
-        let since = now.since(self.last_tick.replace(now)?);
-        let suspended = (since > interval * 2).then(|| since - interval)?;
-        self.workers.values_mut().for_each(|worker| worker.last_heard = now.min(worker.last_heard + suspended));
-        Some(suspended)
+        let elapsed = now.since(self.last_tick.replace(now)?);
+        let suspension = (elapsed > interval * 2).then(|| elapsed - interval)?;
+        self.workers.values_mut().for_each(|worker| worker.last_seen = now.min(worker.last_seen + suspension));
+        Some(suspension)
     }
 
-    /// Returns when the session of a worker ends if it stays silent: at the first tick after the silence limit.
-    pub(crate) fn session_end(&self, worker: &Worker, config: &Config, now: Timestamp) -> Timestamp {
+    /// Returns when a worker's session ends if it stays unresponsive: at the first tick after the session timeout.
+    pub(crate) fn session_deadline(&self, worker: &Worker, config: &ManagerConfig, now: Timestamp) -> Timestamp {
         let last_tick = self.last_tick.unwrap_or(now);
-        let left = (worker.last_heard + config.silence_limit()).since(last_tick);
-        let ticks = left.as_nanos().div_ceil(config.tick.as_nanos().max(1));
-        last_tick + config.tick.saturating_mul(u32::try_from(ticks).unwrap_or(u32::MAX))
+        let remaining = (worker.last_seen + config.session_timeout()).since(last_tick);
+        let ticks = remaining.as_nanos().div_ceil(config.tick_interval.as_nanos().max(1));
+        last_tick + config.tick_interval.saturating_mul(u32::try_from(ticks).unwrap_or(u32::MAX))
     }
 
-    /// Sets the number of slots. Tasks that are running in excess finish.
+    /// Sets the number of slots. Running tasks in excess of the new number continue.
     pub(crate) fn set_slots(&mut self, id: WorkerId, slots: u32) {
         let mut worker = self.remove(id).expect("the worker is connected");
         worker.capacity.slots = slots;
-        worker.room = slots;
+        worker.usable_slots = slots;
         self.insert(id, worker);
     }
 
-    pub(crate) fn set_room(&mut self, id: WorkerId, room: u32) {
-        self.change(id, |worker| worker.room = room);
+    pub(crate) fn set_usable_slots(&mut self, id: WorkerId, usable_slots: u32) {
+        self.update(id, |worker| worker.usable_slots = usable_slots);
     }
 
-    pub(crate) fn set_load(&mut self, id: WorkerId, load: Load) {
-        self.change(id, |worker| worker.load = Some(load));
+    pub(crate) fn set_load(&mut self, id: WorkerId, load: WorkerLoad) {
+        self.update(id, |worker| worker.load = Some(load));
     }
 
     pub(crate) fn set_gpus(&mut self, id: WorkerId, status: &GpuStatus) {
-        self.change(id, |worker| {
+        self.update(id, |worker| {
             worker.capacity.gpus = Some(status.total);
             worker.occupied_gpus = (status.occupied, status.reason.chars().take(MAX_REASON_CHARS).collect());
         });
     }
 
-    pub(crate) fn end_allocation(&mut self, id: WorkerId, now: Timestamp) {
-        self.change(id, |worker| worker.until = worker.until.map(|until| until.min(now)));
+    pub(crate) fn expire_allocation(&mut self, id: WorkerId, now: Timestamp) {
+        self.update(id, |worker| worker.expires_at = worker.expires_at.map(|expiry| expiry.min(now)));
     }
 
-    /// Makes each worker get the description of a job again with its next attempt.
+    /// Forces a job's definition to be resent to each worker with its next attempt.
     pub(crate) fn forget_job(&mut self, job: JobId) {
-        self.workers.values_mut().for_each(|worker| _ = worker.jobs.remove(&job));
+        self.workers.values_mut().for_each(|worker| _ = worker.known_jobs.remove(&job));
     }
 
-    /// Changes a worker, if it is there, and moves it to its new place in the order. `change` leaves the slots of its
-    /// capacity as they are.
-    fn change<T>(&mut self, id: WorkerId, change: impl FnOnce(&mut Worker) -> T) -> Option<T> {
-        let before = self.place_of(self.workers.get(&id)?);
-        let changed = change(self.workers.get_mut(&id)?);
-        let after = self.place_of(&self.workers[&id]);
-        if before != after {
-            self.leave(id, before);
-            self.order.extend(after.map(|place| (place, id)));
+    /// Modifies a worker, if it exists, and updates its position in the order. `modify` must not change
+    /// `capacity.slots`.
+    fn update<T>(&mut self, id: WorkerId, modify: impl FnOnce(&mut Worker) -> T) -> Option<T> {
+        let old_key = self.sort_key(self.workers.get(&id)?);
+        let result = modify(self.workers.get_mut(&id)?);
+        let new_key = self.sort_key(&self.workers[&id]);
+        if old_key != new_key {
+            self.remove_from_order(id, old_key);
+            self.order.extend(new_key.map(|key| (key, id)));
         }
-        Some(changed)
+        Some(result)
     }
 
-    /// Returns the HEALTHY workers with a free slot, in the order in which the policy takes them.
+    /// Returns the HEALTHY workers with a free slot, in the policy's order.
     pub(crate) fn idle(&self) -> impl Iterator<Item = (WorkerId, &Worker)> {
-        let next = self.last.map_or(WorkerId(0), |last| WorkerId(last.0 + 1));
-        let first = (Place::Idle(Rank::MIN), next);
-        let idle = self.order.range(first..FIRST_FULL).chain(self.order.range(..first));
-        idle.map(|(_, id)| (*id, &self.workers[id]))
+        let next_id = self.last_picked.map_or(WorkerId(0), |last_picked| WorkerId(last_picked.0 + 1));
+        let start = (WorkerSortKey::Idle(WorkerRank::MIN), next_id);
+        let entries = self.order.range(start..FIRST_FULL).chain(self.order.range(..start));
+        entries.map(|(_, id)| (*id, &self.workers[id]))
     }
 
-    /// Notes that a worker gets a task.
-    fn picked(&mut self, worker: WorkerId) {
-        self.last = (self.policy == PolicyKind::RoundRobin).then_some(worker);
+    /// Records that a worker was chosen for a task.
+    fn record_pick(&mut self, worker: WorkerId) {
+        self.last_picked = (self.policy == PlacementPolicy::RoundRobin).then_some(worker);
     }
 
-    /// Returns the HEALTHY workers without a free slot, the shortest queue first, each with the length of its queue for each slot.
-    fn full(&self) -> impl DoubleEndedIterator<Item = (u64, WorkerId)> {
-        self.order.range(FIRST_FULL..).filter_map(|(place, id)| match place {
-            Place::Full(length) => Some((*length, *id)),
-            Place::Idle(_) => None,
+    /// Returns the HEALTHY workers without a free slot, each with its queue length per slot, shortest first.
+    fn full_workers(&self) -> impl DoubleEndedIterator<Item = (u64, WorkerId)> {
+        self.order.range(FIRST_FULL..).filter_map(|(key, id)| match key {
+            WorkerSortKey::Full(queue_ratio) => Some((*queue_ratio, *id)),
+            WorkerSortKey::Idle(_) => None,
         })
     }
 
-    /// Returns the HEALTHY workers without a free slot that may have room for another attempt, the shortest queue first. These are the
-    /// workers with fewer than `beyond` attempts beyond their slots and fewer than `depth` for each slot, and a few others.
-    pub(crate) fn shortest_queues(&self, beyond: u32, depth: u32) -> impl Iterator<Item = (WorkerId, &Worker)> {
-        let fewest_slots = u128::from(self.slots.keys().next().copied().unwrap_or(1));
-        let may_have_room = move |length: u64| {
-            length >> SHARE_BITS < u64::from(depth)
-                && (u128::from(length) * fewest_slots) >> SHARE_BITS < u128::from(beyond)
+    /// Returns the HEALTHY workers without a free slot that may be able to queue another attempt, shortest queue first.
+    ///
+    /// The result includes all workers whose queue is below both limits, and may include a few that exceed
+    /// `max_queued`.
+    pub(crate) fn shortest_queues(
+        &self,
+        max_queued: u32,
+        max_queued_per_slot: u32,
+    ) -> impl Iterator<Item = (WorkerId, &Worker)> {
+        let min_slots = u128::from(self.count_by_slots.keys().next().copied().unwrap_or(1));
+        let may_have_capacity = move |queue_ratio: u64| {
+            queue_ratio >> RATIO_FRACTION_BITS < u64::from(max_queued_per_slot)
+                && (u128::from(queue_ratio) * min_slots) >> RATIO_FRACTION_BITS < u128::from(max_queued)
         };
-        self.full().take_while(move |(length, _)| may_have_room(*length)).map(|(_, id)| (id, &self.workers[&id]))
+        self.full_workers()
+            .take_while(move |(queue_ratio, _)| may_have_capacity(*queue_ratio))
+            .map(|(_, id)| (id, &self.workers[&id]))
     }
 
-    /// Returns the HEALTHY workers with attempts beyond their slots that weren't asked back, the longest queue first.
+    /// Returns the HEALTHY workers that have queued attempts available for recall, longest queue first.
     pub(crate) fn longest_queues(&self) -> impl Iterator<Item = &Worker> {
-        self.full().rev().take_while(|(length, _)| *length > 0).map(|(_, id)| &self.workers[&id])
+        self.full_workers().rev().take_while(|(queue_ratio, _)| *queue_ratio > 0).map(|(_, id)| &self.workers[&id])
     }
 
-    fn place_of(&self, worker: &Worker) -> Option<Place> {
-        let place = || match worker.free_slots() > 0 {
-            true => Place::Idle(self.policy.rank(worker)),
-            false => Place::Full(share(worker.left_in_queue(), worker.room)),
+    fn sort_key(&self, worker: &Worker) -> Option<WorkerSortKey> {
+        let compute_key = || match worker.free_slots() > 0 {
+            true => WorkerSortKey::Idle(self.policy.rank(worker)),
+            false => WorkerSortKey::Full(fixed_point_ratio(worker.unrecalled_queue_len(), worker.usable_slots)),
         };
-        worker.is_healthy().then(place)
+        worker.is_healthy().then(compute_key)
     }
 
-    fn leave(&mut self, id: WorkerId, place: Option<Place>) {
-        if let Some(place) = place {
-            self.order.remove(&(place, id));
+    fn remove_from_order(&mut self, id: WorkerId, key: Option<WorkerSortKey>) {
+        if let Some(key) = key {
+            self.order.remove(&(key, id));
         }
     }
 
     /// Panics if the order doesn't match the workers.
     fn check_order(&self) {
-        let places = self.workers.iter().filter_map(|(id, worker)| Some((self.place_of(worker)?, *id)));
-        assert_eq!(self.order, places.collect(), "the order of workers");
-        assert_eq!(self.slots.values().sum::<usize>(), self.workers.len(), "workers by slots");
+        let keys = self.workers.iter().filter_map(|(id, worker)| Some((self.sort_key(worker)?, *id)));
+        assert_eq!(self.order, keys.collect(), "the order of workers");
+        assert_eq!(self.count_by_slots.values().sum::<usize>(), self.workers.len(), "workers by slots");
     }
 }
 
-impl Index<&WorkerId> for Workers {
+impl Index<&WorkerId> for WorkerTable {
     type Output = Worker;
 
     fn index(&self, worker: &WorkerId) -> &Worker {
@@ -246,77 +259,79 @@ mod tests {
     use titan_proto::id::Epoch;
 
     use super::*;
-    use crate::event::{Capacity, HostId};
+    use crate::event::{HostId, WorkerCapacity};
 
     fn attempt(number: u32) -> AttemptId {
         AttemptId { epoch: Epoch(1), number }
     }
 
-    fn workers(policy: PolicyKind, slots: &[u32]) -> Workers {
-        let mut workers = Workers::new(policy);
+    fn worker_table(policy: PlacementPolicy, slots: &[u32]) -> WorkerTable {
+        let mut workers = WorkerTable::new(policy);
         for (number, &slots) in slots.iter().enumerate() {
-            let capacity = Capacity { slots, cores: slots, memory_bytes: 1 << 30, ..Capacity::default() };
+            let capacity = WorkerCapacity { slots, cores: slots, memory_bytes: 1 << 30, ..WorkerCapacity::default() };
             let worker = Worker::new(HostId(number as u32), capacity, Timestamp::default());
             workers.insert(WorkerId(number as u32), worker);
         }
         workers
     }
 
-    fn give(workers: &mut Workers, worker: u32, attempts: std::ops::Range<u32>) {
-        workers.change(WorkerId(worker), |worker| worker.attempts.extend(attempts.map(attempt)));
+    fn assign_attempts(workers: &mut WorkerTable, worker: u32, attempts: std::ops::Range<u32>) {
+        workers.update(WorkerId(worker), |worker| worker.attempts.extend(attempts.map(attempt)));
         workers.check_order();
     }
 
     #[test]
-    fn the_idle_come_as_the_policy_ranks_them() {
-        let order = |workers: &Workers| workers.idle().map(|(id, _)| id.0).collect::<Vec<_>>();
-        let mut loaded = workers(PolicyKind::LeastLoaded, &[2, 8, 4]);
-        assert_eq!(order(&loaded), [1, 2, 0], "among equals the larger");
-        give(&mut loaded, 1, 0..4);
-        give(&mut loaded, 2, 10..13);
-        assert_eq!(order(&loaded), [0, 1, 2]);
-        give(&mut loaded, 0, 20..22);
-        assert_eq!(order(&loaded), [1, 2], "one without a free slot isn't idle");
+    fn idle_workers_follow_policy_order() {
+        let order = |workers: &WorkerTable| workers.idle().map(|(id, _)| id.0).collect::<Vec<_>>();
+        let mut least_loaded = worker_table(PlacementPolicy::LeastLoaded, &[2, 8, 4]);
+        assert_eq!(order(&least_loaded), [1, 2, 0], "ties go to the larger worker");
+        assign_attempts(&mut least_loaded, 1, 0..4);
+        assign_attempts(&mut least_loaded, 2, 10..13);
+        assert_eq!(order(&least_loaded), [0, 1, 2]);
+        assign_attempts(&mut least_loaded, 0, 20..22);
+        assert_eq!(order(&least_loaded), [1, 2], "a worker without a free slot is not idle");
 
-        let mut turns = workers(PolicyKind::RoundRobin, &[4, 4, 4]);
-        turns.picked(WorkerId(0));
-        assert_eq!(order(&turns), [1, 2, 0]);
-        turns.picked(WorkerId(2));
-        assert_eq!(order(&turns), [0, 1, 2], "after the last comes the first");
-        turns.picked(WorkerId(1));
-        turns.remove(WorkerId(1));
-        assert_eq!(order(&turns), [2, 0], "after one that has gone the next");
+        let mut round_robin = worker_table(PlacementPolicy::RoundRobin, &[4, 4, 4]);
+        round_robin.record_pick(WorkerId(0));
+        assert_eq!(order(&round_robin), [1, 2, 0]);
+        round_robin.record_pick(WorkerId(2));
+        assert_eq!(order(&round_robin), [0, 1, 2], "the order wraps around");
+        round_robin.record_pick(WorkerId(1));
+        round_robin.remove(WorkerId(1));
+        assert_eq!(order(&round_robin), [2, 0], "the order continues after a removed worker");
 
-        let mut packed = workers(PolicyKind::BinPacking, &[8, 4, 4]);
-        assert_eq!(order(&packed), [1, 2, 0], "fewer free cores first");
-        packed.change(WorkerId(2), |worker| worker.used.memory_bytes = 1);
-        assert_eq!(order(&packed), [2, 1, 0], "then less free memory");
+        let mut bin_packing = worker_table(PlacementPolicy::BinPacking, &[8, 4, 4]);
+        assert_eq!(order(&bin_packing), [1, 2, 0], "fewer free cores first");
+        bin_packing.update(WorkerId(2), |worker| worker.usage.memory_bytes = 1);
+        assert_eq!(order(&bin_packing), [2, 1, 0], "then less free memory");
     }
 
     #[test]
-    fn the_shortest_queue_comes_first_and_those_that_are_too_long_not_at_all() {
-        let mut workers = workers(PolicyKind::LeastLoaded, &[2, 2, 2, 2]);
-        for (worker, held) in [(0, 5), (1, 3), (2, 2), (3, 1)] {
-            give(&mut workers, worker, worker * 10..worker * 10 + held);
+    fn shortest_queues_are_sorted_and_exclude_full_queues() {
+        let mut workers = worker_table(PlacementPolicy::LeastLoaded, &[2, 2, 2, 2]);
+        for (worker, attempt_count) in [(0, 5), (1, 3), (2, 2), (3, 1)] {
+            assign_attempts(&mut workers, worker, worker * 10..worker * 10 + attempt_count);
         }
-        let shortest = |beyond, depth| workers.shortest_queues(beyond, depth).map(|(id, _)| id.0).collect::<Vec<_>>();
+        let shortest = |max_queued, max_queued_per_slot| {
+            workers.shortest_queues(max_queued, max_queued_per_slot).map(|(id, _)| id.0).collect::<Vec<_>>()
+        };
         assert_eq!(shortest(9, 9), [2, 1, 0]);
-        assert_eq!(shortest(9, 1), [2, 1], "no more than one for each slot");
-        assert_eq!(shortest(1, 9), [2], "no more than one");
+        assert_eq!(shortest(9, 1), [2, 1], "at most one queued attempt per slot");
+        assert_eq!(shortest(1, 9), [2], "at most one queued attempt");
         assert_eq!(shortest(0, 9), []);
         assert_eq!(workers.longest_queues().map(|worker| worker.host.0).collect::<Vec<_>>(), [0, 1]);
     }
 
     #[test]
-    fn who_falls_silent_or_goes_has_no_room() {
-        let mut workers = workers(PolicyKind::BinPacking, &[2, 2]);
+    fn unhealthy_and_removed_workers_leave_placement_order() {
+        let mut workers = worker_table(PlacementPolicy::BinPacking, &[2, 2]);
         workers.set_liveness(WorkerId(0), Liveness::Unhealthy);
         workers.check_order();
-        assert_eq!((workers.healthy(), workers.idle().count()), (1, 1));
+        assert_eq!((workers.healthy_count(), workers.idle().count()), (1, 1));
         workers.set_liveness(WorkerId(0), Liveness::Healthy);
         assert!(workers.remove(WorkerId(1)).is_some() && workers.remove(WorkerId(1)).is_none());
         workers.check_order();
-        assert_eq!(workers.change(WorkerId(1), |_| ()), None);
-        assert_eq!(workers.slots, SortedMap::from([(2, 1)]));
+        assert_eq!(workers.update(WorkerId(1), |_| ()), None);
+        assert_eq!(workers.count_by_slots, SortedMap::from([(2, 1)]));
     }
 }

@@ -1,4 +1,4 @@
-//! What POSIX lacks, on macOS.
+//! macOS implementations of the operations that POSIX lacks.
 
 use std::ffi::{CStr, OsString};
 use std::fs::File;
@@ -11,12 +11,13 @@ use std::ptr;
 
 use rustix::io::{Errno, retry_on_intr};
 
-/// `fsync` leaves the data in the disk's cache. `F_FULLFSYNC` flushes that whole cache, and takes tens of milliseconds (fcntl(2)).
+/// Syncs a file with `F_FULLFSYNC`, because `fsync` leaves the data in the disk's write cache. This flushes the entire
+/// cache, and takes tens of milliseconds (see `fcntl(2)`).
 pub(super) fn full_sync(file: &File) -> io::Result<()> {
     match retry_on_intr(|| rustix::fs::fcntl_fullfsync(file)) {
-        // Network file systems do not implement it.
+        // Network file systems do not support `F_FULLFSYNC`.
         Err(Errno::NOTSUP | Errno::NOTTY | Errno::INVAL) => Ok(rustix::fs::fsync(file)?),
-        synced => Ok(synced?),
+        result => Ok(result?),
     }
 }
 
@@ -29,7 +30,8 @@ pub(super) fn boot_id() -> io::Result<String> {
     Ok(CStr::from_bytes_until_nul(&uuid).map_err(io::Error::other)?.to_string_lossy().into_owned())
 }
 
-/// Uses the percentage that `memory_pressure` prints, which includes memory that can be reclaimed.
+/// Derives the available memory from the percentage that the `memory_pressure` tool reports, which includes reclaimable
+/// memory.
 pub(super) fn available_memory_bytes() -> io::Result<u64> {
     let percent = u32::from_ne_bytes(sysctl(c"kern.memorystatus_level")?);
     Ok(super::machine::memory_bytes() / 100 * u64::from(percent))
@@ -44,12 +46,12 @@ pub(super) fn peer_uid(stream: &UnixStream) -> io::Result<u32> {
     if result == 0 { Ok(uid) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Reads a value of at most `BYTES` bytes. The rest is zero.
-fn sysctl<const BYTES: usize>(name: &CStr) -> io::Result<[u8; BYTES]> {
-    let mut value = [0; BYTES];
-    let mut length = BYTES;
+/// Reads a sysctl value of at most `VALUE_LEN` bytes, padded with zeros.
+fn sysctl<const VALUE_LEN: usize>(name: &CStr) -> io::Result<[u8; VALUE_LEN]> {
+    let mut value = [0; VALUE_LEN];
+    let mut length = VALUE_LEN;
     #[expect(unsafe_code, reason = "neither std nor rustix wraps sysctlbyname")]
-    // SAFETY: the name ends with NUL, `value` has room for `length` bytes, and no new value is passed.
+    // SAFETY: `name` ends with NUL, `value` is valid for writes of `length` bytes, and no new value is passed.
     let result =
         unsafe { libc::sysctlbyname(name.as_ptr(), value.as_mut_ptr().cast(), &raw mut length, ptr::null_mut(), 0) };
     if result == 0 { Ok(value) } else { Err(io::Error::last_os_error()) }

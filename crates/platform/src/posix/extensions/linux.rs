@@ -1,4 +1,5 @@
-//! What POSIX lacks, on Linux, where the portable implementation is tested. Without `/proc`, some of these fail.
+//! Linux implementations of the operations that POSIX lacks, used to test the portable implementation on Linux. Some of
+//! them require `/proc`.
 
 use std::fs::{self, File};
 use std::io;

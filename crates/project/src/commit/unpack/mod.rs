@@ -1,5 +1,6 @@
-//! Writes the files in a command's result under temporary names, and describes them as a [`ChangeSet`].
-//! [`directories`] creates their directories.
+//! Writes the files in a command's result to temporary paths, and describes them as a [`ChangeSet`].
+//!
+//! [`directories`] creates their parent directories.
 
 mod directories;
 
@@ -11,47 +12,52 @@ use std::path::{Path, PathBuf};
 use sha2::{Digest, Sha256};
 use titan_agent::files::archive::UMASK;
 use titan_collections::{SortedMap, SortedSet};
-use titan_config::paths::{at, folder_of, named};
-use titan_manager::journal::{Attributes, NoteKind, PlacedContent, PlacedFile, Remark};
-use titan_proto::capture::Channel;
-use titan_proto::files::{BlobId, Content, DEFAULT_MODES, Entry, EntryKind, EntryReader, UNCHANGED_DIRECTORY, time_of};
+use titan_config::paths::{error_with_path, parent_dir, resolve_path};
+use titan_manager::journal::{CommittedContent, CommittedFile, FileAttributes, OutputCaveat, OutputNoteKind};
+use titan_proto::capture::CaptureChannel;
+use titan_proto::files::{
+    BlobId, ContentSource, DEFAULT_MODES, FileEntry, FileEntryDecoder, FileEntryKind, UNCHANGED_DIR_FLAG,
+    time_from_unix_nanos,
+};
 use titan_proto::id::TaskId;
-use titan_spec::paths::{Output, bytes_of, path_of};
+use titan_spec::paths::{DeclaredOutput, path_from_bytes, path_to_bytes};
 use titan_store::hash::symlink_content;
-use titan_store::spool::each_record;
+use titan_store::spool::for_each_record;
 
-use super::modes::{DirectoryMode, MODES, ModeChange, is_executable, mode_for};
-use super::{Base, ChangeSet, Committer, Declared, NewFile, Project};
+use super::modes::{DirectoryMode, ModeChange, PERMISSION_BITS, is_executable, output_mode};
+use super::{BaseVersion, ChangeSet, Committer, OutputDeclaration, ProjectContext, StagedFile};
 use crate::files::TaskFiles;
 use crate::files::listing::mtime_ns;
 
-/// Bytes read at once.
-const READ_BYTES: usize = 256 << 10;
+const READ_BUFFER_BYTES: usize = 256 << 10;
 
-pub(super) struct Unpacker<'a> {
+/// Unpacks the result of one task.
+pub(super) struct ResultUnpacker<'a> {
     committer: &'a Committer,
     task: TaskId,
-    declarations: &'a TaskFiles,
-    /// The outputs that the user has declared: none if `--sync` downloads everything.
-    outputs: Vec<(&'a Output, Arrived)>,
-    incoming: Vec<Incoming>,
-    /// The content of the last incoming file, while it arrives.
-    open: Option<(BufWriter<File>, Sha256)>,
-    /// The inputs that the task has changed or deleted, with their anchors.
-    removed: SortedMap<PathBuf, (u32, Base)>,
+    task_files: &'a TaskFiles,
+    /// The outputs that the user declared. Empty if `--sync` downloads all changes.
+    outputs: Vec<(&'a DeclaredOutput, OutputProgress)>,
+    received: Vec<ReceivedEntry>,
+    /// The writer and hasher of the file whose content is being received.
+    current_file: Option<(BufWriter<File>, Sha256)>,
+    /// The inputs that the task changed or deleted, each with its anchor length and base version.
+    removals: SortedMap<PathBuf, (u32, BaseVersion)>,
     created_directories: SortedSet<PathBuf>,
-    /// The times of existing directories that the task has not changed. Writing their unchanged files would alter those.
-    local_times: SortedMap<PathBuf, i64>,
-    /// The undeclared directories above the next entry from which the task has removed permissions.
-    restricted_parents: Vec<Entry>,
-    /// The removals of such directories, by their paths in the task directory.
-    parent_bases: SortedMap<Vec<u8>, Base>,
-    notes: Vec<(Vec<u8>, NoteKind)>,
+    /// The modification times of existing directories that the task did not change. They are restored at the end,
+    /// because rewriting unchanged files in a directory updates its time.
+    original_mtimes: SortedMap<PathBuf, i64>,
+    /// Undeclared parent directories of the next entry, which were sent because the task restricted their permissions.
+    restricted_parents: Vec<FileEntry>,
+    /// The base versions of the restricted parents, by task path.
+    parent_bases: SortedMap<Vec<u8>, BaseVersion>,
+    notes: Vec<(Vec<u8>, OutputNoteKind)>,
 }
 
-/// What has arrived for a declared output.
+/// The most significant kind of entry received so far for a declared output. Variants are in ascending order of
+/// significance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Arrived {
+enum OutputProgress {
     Nothing,
     Directory,
     UnchangedFile,
@@ -59,41 +65,41 @@ enum Arrived {
 }
 
 /// A file, symlink or directory in the result.
-struct Incoming {
-    /// A directory has no temporary.
-    temporary: Option<PathBuf>,
+struct ReceivedEntry {
+    /// `None` for a directory or a deletion.
+    temp_path: Option<PathBuf>,
     path: PathBuf,
-    destination: Destination,
-    anchor: u32,
-    content: PlacedContent,
-    declared: Declared,
-    attributes: Attributes,
-    /// The mode before the umask.
+    destination: EntryDestination,
+    anchor_len: u32,
+    content: CommittedContent,
+    declaration: OutputDeclaration,
+    attributes: FileAttributes,
+    /// The mode that the host sent, before the local umask is applied.
     sent_mode: u32,
 }
 
 #[derive(Clone, PartialEq, Eq)]
-enum Destination {
+enum EntryDestination {
     Local(PathBuf),
-    /// Says what is in the way.
+    /// The path is obstructed, for the given reason.
     Blocked(String),
-    /// Only successors get it.
+    /// The entry is in a cache directory, so it is passed to successors but not written to the project.
     Cache,
 }
 
-impl<'a> Unpacker<'a> {
-    pub(super) fn new(committer: &'a Committer, task: TaskId, declarations: &'a TaskFiles) -> Self {
-        let declared = declarations.outputs.iter().filter(|_| declarations.has_declared_outputs());
+impl<'a> ResultUnpacker<'a> {
+    pub(super) fn new(committer: &'a Committer, task: TaskId, task_files: &'a TaskFiles) -> Self {
+        let declared_outputs = task_files.outputs.iter().filter(|_| task_files.has_declared_outputs());
         Self {
             committer,
             task,
-            declarations,
-            outputs: declared.map(|output| (output, Arrived::Nothing)).collect(),
-            incoming: Vec::new(),
-            open: None,
-            removed: SortedMap::new(),
+            task_files,
+            outputs: declared_outputs.map(|output| (output, OutputProgress::Nothing)).collect(),
+            received: Vec::new(),
+            current_file: None,
+            removals: SortedMap::new(),
             created_directories: SortedSet::new(),
-            local_times: SortedMap::new(),
+            original_mtimes: SortedMap::new(),
             restricted_parents: Vec::new(),
             parent_bases: SortedMap::new(),
             notes: Vec::new(),
@@ -101,324 +107,403 @@ impl<'a> Unpacker<'a> {
     }
 
     pub(super) fn read(&mut self, result: &mut impl Read) -> io::Result<ChangeSet> {
-        let mut reader = EntryReader::default();
-        each_record(result, READ_BYTES, |channel, bytes| {
-            match (channel, &mut self.open, self.incoming.last()) {
-                (Channel::Content, Some((file, hash)), Some(last)) => {
-                    hash.update(bytes);
-                    file.write_all(bytes).map_err(|error| named(&last.path, &error))?;
+        let mut decoder = FileEntryDecoder::default();
+        for_each_record(result, READ_BUFFER_BYTES, |channel, bytes| {
+            match (channel, &mut self.current_file, self.received.last()) {
+                (CaptureChannel::Content, Some((file, hasher)), Some(last)) => {
+                    hasher.update(bytes);
+                    file.write_all(bytes).map_err(|error| error_with_path(&last.path, &error))?;
                 }
-                (Channel::Entry, ..) => {
-                    reader.push(bytes).map_err(io::Error::other)?.iter().try_for_each(|it| self.add(it))?;
+                (CaptureChannel::Entry, ..) => {
+                    decoder
+                        .push(bytes)
+                        .map_err(io::Error::other)?
+                        .iter()
+                        .try_for_each(|entry| self.add_entry(entry))?;
                 }
                 _ => {}
             }
             Ok(true)
         })?;
-        self.close()?;
-        self.change_set()
+        self.finish_file()?;
+        self.build_change_set()
     }
 
-    fn add(&mut self, entry: &Entry) -> io::Result<()> {
-        self.close()?;
-        let place = entry.removed_place().unwrap_or(&entry.place);
-        let output = self.declarations.outputs.iter().find(|output| output.pattern.covers(place));
-        if output.is_none() && entry.kind == EntryKind::Folder {
-            match entry.removed_place() {
-                Some(place) => _ = self.parent_bases.insert(place.to_vec(), base_of(entry, PlacedContent::Folder)),
+    fn add_entry(&mut self, entry: &FileEntry) -> io::Result<()> {
+        self.finish_file()?;
+        let task_path = entry.removed_path().unwrap_or(&entry.path);
+        let output = self.task_files.outputs.iter().find(|output| output.pattern.covers(task_path));
+        if output.is_none() && entry.kind == FileEntryKind::Directory {
+            match entry.removed_path() {
+                Some(task_path) => {
+                    _ = self
+                        .parent_bases
+                        .insert(task_path.to_vec(), base_from_removal(entry, CommittedContent::Directory));
+                }
                 None => self.restricted_parents.push(entry.clone()),
             }
             return Ok(());
         }
         let output =
             output.ok_or_else(|| io::Error::other("received a file that is not among the declared outputs"))?;
-        let path = output.target(place);
-        // The hash of an output is filled in when it is complete.
+        let path = output.local_path(task_path);
+        // The hash of an output is filled in once its content is complete.
         let blob = entry.blob().unwrap_or_default();
         let content = match &entry.kind {
-            EntryKind::Folder if entry.mode & UNCHANGED_DIRECTORY != 0 => PlacedContent::UnchangedDirectory,
-            EntryKind::Folder => PlacedContent::Folder,
-            EntryKind::Link { target } => match (symlink_content(target), self.given_symlink(&path)) {
-                (content, Some(given)) if content.blob() == Some(given) => PlacedContent::UnchangedSymlink(given),
+            FileEntryKind::Directory if entry.mode & UNCHANGED_DIR_FLAG != 0 => CommittedContent::UnchangedDirectory,
+            FileEntryKind::Directory => CommittedContent::Directory,
+            FileEntryKind::Symlink { target } => match (symlink_content(target), self.input_symlink(&path)) {
+                (content, Some(input_blob)) if content.blob() == Some(input_blob) => {
+                    CommittedContent::UnchangedSymlink(input_blob)
+                }
                 (content, _) => content,
             },
-            EntryKind::File { content: Content::FollowsUnchanged, .. } => PlacedContent::UnchangedInput(blob),
-            EntryKind::File { .. } => PlacedContent::File(blob),
+            FileEntryKind::File { content: ContentSource::InlineUnchanged, .. } => {
+                CommittedContent::UnchangedInput(blob)
+            }
+            FileEntryKind::File { .. } => CommittedContent::File(blob),
         };
-        if entry.marked_cache().is_some() || self.incoming.last().is_some_and(|it| it.destination == Destination::Cache)
+        if entry.annotated_cache().is_some()
+            || self.received.last().is_some_and(|last| last.destination == EntryDestination::Cache)
         {
-            let content = if entry.removed_place().is_some() { PlacedContent::Deleted } else { content };
-            return self.receive(entry, path, Destination::Cache, content, Declared::No);
+            let content = if entry.removed_path().is_some() { CommittedContent::Deleted } else { content };
+            return self.receive(entry, path, EntryDestination::Cache, content, OutputDeclaration::Undeclared);
         }
-        if entry.removed_place().is_some() {
-            self.removed.insert(path.clone(), (anchor_of(&path, entry), base_of(entry, content)));
+        if entry.removed_path().is_some() {
+            self.removals.insert(path.clone(), (anchor_len_of(&path, entry), base_from_removal(entry, content)));
             return Ok(());
         }
-        let arrived = match content {
-            _ if content.is_directory() => Arrived::Directory,
-            // A synced task sends only what it has written.
-            _ if content.is_unchanged() && !self.declarations.is_synced => Arrived::UnchangedFile,
-            _ => Arrived::WrittenFile,
+        let progress = match content {
+            _ if content.is_directory() => OutputProgress::Directory,
+            // A `--sync` task sends only the files that it wrote.
+            _ if content.is_unchanged() && !self.task_files.is_synced => OutputProgress::UnchangedFile,
+            _ => OutputProgress::WrittenFile,
         };
-        for (_, most) in self.outputs.iter_mut().filter(|(output, _)| output.pattern.covers(place)) {
-            *most = arrived.max(*most);
+        for (_, output_progress) in self.outputs.iter_mut().filter(|(output, _)| output.pattern.covers(task_path)) {
+            *output_progress = progress.max(*output_progress);
         }
-        titan_config::paths::check_project(&self.committer.project.root)?;
-        let declared = match output.named() {
-            _ if self.outputs.is_empty() => Declared::No,
-            named if named == path => Declared::ByName,
-            _ => Declared::ByPattern,
+        titan_config::paths::check_project_exists(&self.committer.project.root)?;
+        let declaration = match output.declared_path() {
+            _ if self.outputs.is_empty() => OutputDeclaration::Undeclared,
+            declared_path if declared_path == path => OutputDeclaration::ByName,
+            _ => OutputDeclaration::ByPattern,
         };
-        // The time of an input directory is no reason to create it, or to report what is in its way.
+        // An input directory that is missing locally is neither created nor reported as blocked just because its
+        // modification time changed.
         let is_input_directory =
-            self.removed.get(&path).is_some_and(|(_, base)| base.content == Some(PlacedContent::Folder));
+            self.removals.get(&path).is_some_and(|(_, base)| base.content == Some(CommittedContent::Directory));
         if is_input_directory
-            && (content, declared) == (PlacedContent::Folder, Declared::No)
+            && (content, declaration) == (CommittedContent::Directory, OutputDeclaration::Undeclared)
             && !self.committer.project.is_on_host()
             && !self.is_local_directory(&path)
         {
-            self.removed.remove(&path);
+            self.removals.remove(&path);
             return Ok(());
         }
-        let destination = self.prepare(&path, &output.named(), content).map_err(|error| named(&path, &error))?;
-        if let (PlacedContent::UnchangedDirectory, Destination::Local(local)) = (content, &destination)
-            && !self.created_directories.contains(local)
+        let destination = self
+            .prepare_destination(&path, &output.declared_path(), content)
+            .map_err(|error| error_with_path(&path, &error))?;
+        if let (CommittedContent::UnchangedDirectory, EntryDestination::Local(local_path)) = (content, &destination)
+            && !self.created_directories.contains(local_path)
         {
-            self.local_times.insert(path.clone(), mtime_ns(&local.metadata().map_err(|error| named(&path, &error))?));
+            self.original_mtimes.insert(
+                path.clone(),
+                mtime_ns(&local_path.metadata().map_err(|error| error_with_path(&path, &error))?),
+            );
         }
-        self.add_parents(output)?;
-        self.receive(entry, path, destination, content, declared)
+        self.add_restricted_parents(output)?;
+        self.receive(entry, path, destination, content, declaration)
     }
 
-    /// Adds an entry to the incoming ones, and prepares for its content.
+    /// Records an entry, and creates the temporary file that receives its content.
     fn receive(
         &mut self,
-        entry: &Entry,
+        entry: &FileEntry,
         path: PathBuf,
-        destination: Destination,
-        content: PlacedContent,
-        declared: Declared,
+        destination: EntryDestination,
+        content: CommittedContent,
+        declaration: OutputDeclaration,
     ) -> io::Result<()> {
-        let attributes = self.attributes(entry, &path, &destination, declared);
-        let temporary = match content {
-            PlacedContent::Deleted => None,
-            _ => self.create(entry, &destination, attributes.mode).map_err(|error| named(&path, &error))?,
+        let attributes = self.resolve_attributes(entry, &path, &destination, declaration);
+        let temp_path = match content {
+            CommittedContent::Deleted => None,
+            _ => self
+                .create_temp_file(entry, &destination, attributes.mode)
+                .map_err(|error| error_with_path(&path, &error))?,
         };
-        let anchor = anchor_of(&path, entry);
-        let sent_mode = entry.mode & MODES;
-        let incoming = Incoming { temporary, path, destination, anchor, content, declared, attributes, sent_mode };
-        if self.has_uncertain_mode(&incoming, entry) {
-            self.report_uncertain_mode(&incoming.path);
+        let anchor_len = anchor_len_of(&path, entry);
+        let sent_mode = entry.mode & PERMISSION_BITS;
+        let received =
+            ReceivedEntry { temp_path, path, destination, anchor_len, content, declaration, attributes, sent_mode };
+        if self.has_uncertain_mode(&received, entry) {
+            self.report_uncertain_mode(&received.path);
         }
-        self.incoming.push(incoming);
+        self.received.push(received);
         Ok(())
     }
 
-    /// Returns true if the task has set the mode of a path, and a local run could have left another one.
+    /// Returns `true` if the task set the mode of a path, and a local run could have produced a different mode.
     fn has_uncertain_mode(
         &self,
-        Incoming { path, destination, content, attributes, sent_mode, .. }: &Incoming,
-        entry: &Entry,
+        ReceivedEntry { path, destination, content, attributes, sent_mode, .. }: &ReceivedEntry,
+        entry: &FileEntry,
     ) -> bool {
-        let Destination::Local(local) = destination else { return false };
-        if *content == PlacedContent::UnchangedDirectory {
+        let EntryDestination::Local(local_path) = destination else { return false };
+        if *content == CommittedContent::UnchangedDirectory {
             return false;
         }
         let change = self.mode_change(path);
-        let is_chosen = !DEFAULT_MODES.contains(&entry.mode) && change.is_none_or(|it| it.before != *sent_mode);
-        let overrides_choice = |mode: u32| is_chosen && mode & MODES != *sent_mode;
-        if *content == PlacedContent::Folder {
-            let Ok(metadata) = local.metadata() else { return false };
-            let is_new = self.created_directories.contains(local);
-            let result = DirectoryMode::new(metadata.mode(), change.filter(|_| !is_new), *sent_mode);
-            return overrides_choice(result.mode) || !(is_new || result.is_certain);
+        let is_explicit_mode =
+            !DEFAULT_MODES.contains(&entry.mode) && change.is_none_or(|change| change.before != *sent_mode);
+        let overrides_explicit_mode = |mode: u32| is_explicit_mode && mode & PERMISSION_BITS != *sent_mode;
+        if *content == CommittedContent::Directory {
+            let Ok(metadata) = local_path.metadata() else { return false };
+            let is_new = self.created_directories.contains(local_path);
+            let directory_mode = DirectoryMode::new(metadata.mode(), change.filter(|_| !is_new), *sent_mode);
+            return overrides_explicit_mode(directory_mode.mode) || !(is_new || directory_mode.is_certain);
         }
-        let given_time = self.removed.get(path).and_then(|(_, base)| base.metadata).map(|(_, mtime_ns)| mtime_ns);
-        let is_masked = given_time == Some(attributes.mtime_ns) && change.is_some_and(|it| it.is_masked(*sent_mode));
-        !content.is_symlink() && (is_masked || overrides_choice(attributes.mode))
+        let base_mtime_ns =
+            self.removals.get(path).and_then(|(_, base)| base.size_and_mtime).map(|(_, mtime_ns)| mtime_ns);
+        let is_masked =
+            base_mtime_ns == Some(attributes.mtime_ns) && change.is_some_and(|change| change.is_masked(*sent_mode));
+        !content.is_symlink() && (is_masked || overrides_explicit_mode(attributes.mode))
     }
 
     fn report_uncertain_mode(&mut self, path: &Path) {
         if !self.committer.project.is_on_host() {
-            self.notes.push((bytes_of(path).to_vec(), NoteKind::Remark(Remark::UncertainMode)));
+            self.notes.push((path_to_bytes(path).to_vec(), OutputNoteKind::Caveat(OutputCaveat::UncertainMode)));
         }
     }
 
-    /// Returns the attributes that an entry would have after a local run, and notes if the task has changed its mode.
-    fn attributes(&mut self, entry: &Entry, path: &Path, destination: &Destination, declared: Declared) -> Attributes {
-        let sent = entry.mode & MODES;
-        let mode = match (&entry.kind, self.removed.get_mut(path), destination) {
-            (EntryKind::File { content: Content::FollowsUnchanged, .. }, ..) => sent,
-            (EntryKind::Folder, ..) if entry.mode & UNCHANGED_DIRECTORY != 0 => sent,
+    /// Returns the attributes that an entry would have after a local run, and records any mode change by the task.
+    fn resolve_attributes(
+        &mut self,
+        entry: &FileEntry,
+        path: &Path,
+        destination: &EntryDestination,
+        declaration: OutputDeclaration,
+    ) -> FileAttributes {
+        let sent_mode = entry.mode & PERMISSION_BITS;
+        let mode = match (&entry.kind, self.removals.get_mut(path), destination) {
+            (FileEntryKind::File { content: ContentSource::InlineUnchanged, .. }, ..) => sent_mode,
+            (FileEntryKind::Directory, ..) if entry.mode & UNCHANGED_DIR_FLAG != 0 => sent_mode,
             (kind, Some((_, base)), _) => {
-                base.mode.take_if(|_| (*kind == EntryKind::Folder) != (base.content == Some(PlacedContent::Folder)));
-                base.mode = base.mode.map(|given| ModeChange::between(given.before, sent));
-                base.mode.map_or(sent & !*UMASK, |change| change.after)
+                base.mode.take_if(|_| {
+                    (*kind == FileEntryKind::Directory) != (base.content == Some(CommittedContent::Directory))
+                });
+                base.mode = base.mode.map(|change| ModeChange::from_sent_mode(change.before, sent_mode));
+                base.mode.map_or(sent_mode & !*UMASK, |change| change.after)
             }
-            (EntryKind::File { .. }, None, Destination::Local(file)) => {
-                let local = fs::metadata(file).ok().filter(Metadata::is_file).map(|it| it.mode());
-                let mode = mode_for(local, sent, declared);
-                // The manager of a detached batch has passed the file on without knowing the local one.
-                let Project { is_download, feeding, .. } = &self.committer.project;
-                let passed_on = if *is_download && feeding.contains(&self.task.job) { sent } else { mode };
-                if declared != Declared::No && local.is_some_and(is_executable) && !is_executable(passed_on) {
-                    self.notes.push((bytes_of(path).to_vec(), NoteKind::Remark(Remark::NotExecutable)));
+            (FileEntryKind::File { .. }, None, EntryDestination::Local(file)) => {
+                let local_mode = fs::metadata(file).ok().filter(Metadata::is_file).map(|metadata| metadata.mode());
+                let mode = output_mode(local_mode, sent_mode, declaration);
+                // In a detached batch, successors have already received the file from a manager that could not see the
+                // local mode.
+                let ProjectContext { is_download, jobs_with_successors, .. } = &self.committer.project;
+                let successor_mode =
+                    if *is_download && jobs_with_successors.contains(&self.task.job) { sent_mode } else { mode };
+                if declaration != OutputDeclaration::Undeclared
+                    && local_mode.is_some_and(is_executable)
+                    && !is_executable(successor_mode)
+                {
+                    self.notes
+                        .push((path_to_bytes(path).to_vec(), OutputNoteKind::Caveat(OutputCaveat::NotExecutable)));
                 }
                 mode
             }
-            _ => sent & !*UMASK,
+            _ => sent_mode & !*UMASK,
         };
-        Attributes { mode, mtime_ns: entry.mtime_ns }
+        FileAttributes { mode, mtime_ns: entry.mtime_ns }
     }
 
     fn mode_change(&self, path: &Path) -> Option<ModeChange> {
-        self.removed.get(path)?.1.mode
+        self.removals.get(path)?.1.mode
     }
 
-    /// Returns the hash of the symlink that the task was given at a path.
-    fn given_symlink(&self, path: &Path) -> Option<BlobId> {
-        if let PlacedContent::Symlink(blob) = self.removed.get(path)?.1.content? { Some(blob) } else { None }
+    /// Returns the hash of the symlink that the task received as input at `path`, if any.
+    fn input_symlink(&self, path: &Path) -> Option<BlobId> {
+        if let CommittedContent::Symlink(blob) = self.removals.get(path)?.1.content? { Some(blob) } else { None }
     }
 
-    /// Creates the temporary of a file or symlink. Without a local destination, that is in the batch directory.
-    fn create(&mut self, entry: &Entry, destination: &Destination, mode: u32) -> io::Result<Option<PathBuf>> {
+    /// Creates the temporary file or symlink for an entry. Entries without a local destination use the batch directory.
+    fn create_temp_file(
+        &mut self,
+        entry: &FileEntry,
+        destination: &EntryDestination,
+        mode: u32,
+    ) -> io::Result<Option<PathBuf>> {
         let destination = match destination {
-            Destination::Local(path) => path.clone(),
-            _ => self.committer.backups.directory.join("output"),
+            EntryDestination::Local(path) => path.clone(),
+            _ => self.committer.backups.batch_dir.join("output"),
         };
-        let temporary = self.committer.temporary_for(&destination);
-        let temporaries = &self.committer.temporaries;
+        let temp_path = self.committer.temp_path_for(&destination);
+        let temp_files = &self.committer.temp_files;
         match &entry.kind {
-            EntryKind::Folder => return Ok(None),
-            EntryKind::Link { target } => temporaries.make(&temporary, || symlink(path_of(target), &temporary))?,
-            EntryKind::File { .. } => {
-                let create = || OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary);
-                let file = temporaries.make(&temporary, create)?;
+            FileEntryKind::Directory => return Ok(None),
+            FileEntryKind::Symlink { target } => {
+                temp_files.create(&temp_path, || symlink(path_from_bytes(target), &temp_path))?;
+            }
+            FileEntryKind::File { .. } => {
+                let create = || OpenOptions::new().write(true).create_new(true).mode(mode).open(&temp_path);
+                let file = temp_files.create(&temp_path, create)?;
                 if self.committer.project.is_on_host() && mode & *UMASK != 0 {
                     file.set_permissions(Permissions::from_mode(mode))?;
                 }
-                self.open = Some((BufWriter::new(file), Sha256::new()));
+                self.current_file = Some((BufWriter::new(file), Sha256::new()));
             }
         }
-        Ok(Some(temporary))
+        Ok(Some(temp_path))
     }
 
-    fn close(&mut self) -> io::Result<()> {
-        let (Some((mut file, hash)), Some(last)) = (self.open.take(), self.incoming.last_mut()) else { return Ok(()) };
-        if let PlacedContent::File(blob) | PlacedContent::UnchangedInput(blob) = &mut last.content {
-            *blob = BlobId(hash.finalize().into());
+    fn finish_file(&mut self) -> io::Result<()> {
+        let (Some((mut file, hasher)), Some(last)) = (self.current_file.take(), self.received.last_mut()) else {
+            return Ok(());
+        };
+        if let CommittedContent::File(blob) | CommittedContent::UnchangedInput(blob) = &mut last.content {
+            *blob = BlobId(hasher.finalize().into());
         }
-        // An agent cannot tell a write from `ln`, or from a `chmod` that changes nothing. A declared output
-        // is more likely to have been written, as by `cp -p`.
-        if let (PlacedContent::File(blob), Some((_, base))) = (last.content, self.removed.get(&last.path))
-            && last.declared == Declared::No
+        // An agent cannot distinguish a write from `ln` or from a no-op `chmod`, so an identical file is treated as
+        // unchanged. Declared outputs are exempt, because they are more likely to have been written, for example by
+        // `cp -p`.
+        if let (CommittedContent::File(blob), Some((_, base))) = (last.content, self.removals.get(&last.path))
+            && last.declaration == OutputDeclaration::Undeclared
             && base.content == Some(last.content)
-            && base.mode.is_some_and(ModeChange::is_none)
-            && base.metadata.is_some_and(|(_, mtime_ns)| mtime_ns == last.attributes.mtime_ns)
+            && base.mode.is_some_and(ModeChange::is_unchanged)
+            && base.size_and_mtime.is_some_and(|(_, mtime_ns)| mtime_ns == last.attributes.mtime_ns)
         {
-            last.content = PlacedContent::UnchangedInput(blob);
+            last.content = CommittedContent::UnchangedInput(blob);
         }
         file.flush()
-            .and_then(|()| file.get_ref().set_modified(time_of(last.attributes.mtime_ns)))
-            .map_err(|error| named(&last.path, &error))
+            .and_then(|()| file.get_ref().set_modified(time_from_unix_nanos(last.attributes.mtime_ns)))
+            .map_err(|error| error_with_path(&last.path, &error))
     }
 
-    fn change_set(&self) -> io::Result<ChangeSet> {
-        let has_successors = self.committer.project.feeding.contains(&self.task.job);
-        let mut changes = ChangeSet { notes: [self.remarks(), self.notes.clone()].concat(), ..ChangeSet::default() };
-        let parents: SortedSet<&[u8]> = self.incoming.iter().map(|it| bytes_of(folder_of(&it.path))).collect();
-        let recorded = self
-            .incoming
-            .iter()
-            .filter(|it| !it.content.is_directory() || self.is_recorded(it, parents.contains(bytes_of(&it.path))));
-        for &Incoming { ref temporary, ref path, ref destination, anchor, content, declared, attributes, .. } in
-            recorded.clone()
+    fn build_change_set(&self) -> io::Result<ChangeSet> {
+        let has_successors = self.committer.project.jobs_with_successors.contains(&self.task.job);
+        let mut changes =
+            ChangeSet { notes: [self.output_caveats(), self.notes.clone()].concat(), ..ChangeSet::default() };
+        let parents: SortedSet<&[u8]> =
+            self.received.iter().map(|entry| path_to_bytes(parent_dir(&entry.path))).collect();
+        let journaled = self.received.iter().filter(|entry| {
+            !entry.content.is_directory()
+                || self.needs_journal_entry(entry, parents.contains(path_to_bytes(&entry.path)))
+        });
+        for &ReceivedEntry {
+            ref temp_path,
+            ref path,
+            ref destination,
+            anchor_len,
+            content,
+            declaration,
+            attributes,
+            ..
+        } in journaled.clone()
         {
-            if self.committer.project.has_dependencies() && !content.is_symlink() && content != PlacedContent::Deleted {
-                changes.notes.push((bytes_of(path).to_vec(), NoteKind::Attributes(attributes)));
+            if self.committer.project.has_dependencies()
+                && !content.is_symlink()
+                && content != CommittedContent::Deleted
+            {
+                changes.notes.push((path_to_bytes(path).to_vec(), OutputNoteKind::Attributes(attributes)));
             }
-            match (temporary.clone(), destination.clone()) {
-                (Some(temporary), Destination::Local(destination)) => {
-                    changes.files.push(NewFile {
-                        temporary,
+            match (temp_path.clone(), destination.clone()) {
+                (Some(temp_path), EntryDestination::Local(destination)) => {
+                    changes.files.push(StagedFile {
+                        temp_path,
                         path: path.clone(),
                         destination,
-                        anchor,
+                        anchor_len,
                         content,
-                        declared,
+                        declaration,
                     });
                 }
-                (None, Destination::Local(_)) => {
-                    changes.others.push(PlacedFile { path: bytes_of(path).to_vec(), anchor, content });
+                (None, EntryDestination::Local(_)) => {
+                    changes.journal_only_entries.push(CommittedFile {
+                        path: path_to_bytes(path).to_vec(),
+                        anchor_len,
+                        content,
+                    });
                 }
-                (temporary, destination) => {
-                    if let Some(temporary) = temporary.as_ref().filter(|_| has_successors) {
-                        self.committer.backups.store(content, temporary)?;
+                (temp_path, destination) => {
+                    if let Some(temp_path) = temp_path.as_ref().filter(|_| has_successors) {
+                        self.committer.backups.store(content, temp_path)?;
                     }
-                    temporary.iter().for_each(|temporary| self.committer.discard(temporary));
+                    temp_path.iter().for_each(|temp_path| self.committer.discard(temp_path));
                     let note = match destination {
-                        Destination::Blocked(reason) => NoteKind::Unplaced { anchor, content, reason },
-                        _ => NoteKind::Cached(content),
+                        EntryDestination::Blocked(reason) => OutputNoteKind::Blocked { anchor_len, content, reason },
+                        _ => OutputNoteKind::Cached(content),
                     };
-                    changes.notes.push((bytes_of(path).to_vec(), note));
+                    changes.notes.push((path_to_bytes(path).to_vec(), note));
                 }
             }
         }
         let directories = self
-            .incoming
+            .received
             .iter()
-            .filter(|it| it.content == PlacedContent::Folder && self.mode_change(&it.path).is_some());
-        self.add_removals(&recorded.chain(directories).map(|it| bytes_of(&it.path)).collect(), &mut changes);
+            .filter(|entry| entry.content == CommittedContent::Directory && self.mode_change(&entry.path).is_some());
+        self.add_removals(
+            &journaled.chain(directories).map(|entry| path_to_bytes(&entry.path)).collect(),
+            &mut changes,
+        );
         Ok(changes)
     }
 
-    fn add_removals(&self, written: &SortedSet<&[u8]>, changes: &mut ChangeSet) {
-        let has_successors = self.committer.project.feeding.contains(&self.task.job);
-        let parents: SortedSet<&Path> = self.removed.keys().map(|path| folder_of(path)).collect();
-        for (path, &(anchor, base)) in &self.removed {
+    fn add_removals(&self, written_paths: &SortedSet<&[u8]>, changes: &mut ChangeSet) {
+        let has_successors = self.committer.project.jobs_with_successors.contains(&self.task.job);
+        let parents: SortedSet<&Path> = self.removals.keys().map(|path| parent_dir(path)).collect();
+        for (path, &(anchor_len, base)) in &self.removals {
             changes.bases.insert(path.clone(), base);
-            if !written.contains(bytes_of(path)) {
-                let deleted = PlacedFile { path: bytes_of(path).to_vec(), anchor, content: PlacedContent::Deleted };
+            if !written_paths.contains(path_to_bytes(path)) {
+                let deleted = CommittedFile {
+                    path: path_to_bytes(path).to_vec(),
+                    anchor_len,
+                    content: CommittedContent::Deleted,
+                };
                 let is_leaf = !parents.contains(path.as_path());
-                changes.notes.extend(is_leaf.then(|| (deleted.path.clone(), NoteKind::Remark(Remark::Deleted))));
-                changes.others.extend(has_successors.then_some(deleted));
+                changes
+                    .notes
+                    .extend(is_leaf.then(|| (deleted.path.clone(), OutputNoteKind::Caveat(OutputCaveat::Deleted))));
+                changes.journal_only_entries.extend(has_successors.then_some(deleted));
             }
         }
     }
 
-    /// Returns the remarks about declared outputs where old files could pass for results.
-    fn remarks(&self) -> Vec<(Vec<u8>, NoteKind)> {
-        let remark = |(output, arrived): &(&Output, Arrived)| {
-            let named = at(&self.committer.project.root, output.named());
-            let remark = match arrived {
-                Arrived::Nothing | Arrived::UnchangedFile => Remark::NotWritten,
-                _ if named.is_dir() && !self.created_directories.contains(&named) => Remark::Collection,
+    /// Returns caveats for the declared outputs where stale files could be mistaken for results.
+    fn output_caveats(&self) -> Vec<(Vec<u8>, OutputNoteKind)> {
+        let to_note = |(output, progress): &(&DeclaredOutput, OutputProgress)| {
+            let declared_path = resolve_path(&self.committer.project.root, output.declared_path());
+            let caveat = match progress {
+                OutputProgress::Nothing | OutputProgress::UnchangedFile => OutputCaveat::NotWritten,
+                _ if declared_path.is_dir() && !self.created_directories.contains(&declared_path) => {
+                    OutputCaveat::Collection
+                }
                 _ => return None,
             };
-            Some((output.local_pattern(), NoteKind::Remark(remark)))
+            Some((output.local_pattern(), OutputNoteKind::Caveat(caveat)))
         };
-        self.outputs.iter().filter_map(remark).collect()
+        self.outputs.iter().filter_map(to_note).collect()
     }
 
-    /// Removes the temporaries, and the new directories that are empty.
-    pub(super) fn undo(&self) {
-        self.incoming.iter().filter_map(|it| it.temporary.as_ref()).for_each(|it| self.committer.discard(it));
+    /// Removes the temporary files, and any newly created directories that are empty.
+    pub(super) fn roll_back(&self) {
+        self.received.iter().filter_map(|entry| entry.temp_path.as_ref()).for_each(|path| self.committer.discard(path));
         self.created_directories.iter().rev().for_each(|directory| drop(fs::remove_dir(directory)));
     }
 }
 
-/// Returns the length of the part of an entry's local path that is not in the task directory.
-fn anchor_of(path: &Path, entry: &Entry) -> u32 {
-    (bytes_of(path).len() - entry.removed_place().unwrap_or(&entry.place).len()) as u32
+/// Returns the length of the prefix of an entry's local path that precedes its task path.
+fn anchor_len_of(path: &Path, entry: &FileEntry) -> u32 {
+    (path_to_bytes(path).len() - entry.removed_path().unwrap_or(&entry.path).len()) as u32
 }
 
-/// Returns the input that a removal describes.
-fn base_of(removal: &Entry, content: PlacedContent) -> Base {
-    let mode = (!content.is_symlink()).then_some(ModeChange::none(removal.mode & MODES));
+/// Returns the base version that a removal entry describes.
+fn base_from_removal(removal: &FileEntry, content: CommittedContent) -> BaseVersion {
+    let mode = (!content.is_symlink()).then_some(ModeChange::unchanged(removal.mode & PERMISSION_BITS));
     match removal.kind {
-        EntryKind::File { bytes, .. } => {
-            Base { content: removal.blob().map(PlacedContent::File), metadata: Some((bytes, removal.mtime_ns)), mode }
-        }
-        _ => Base { content: Some(content), metadata: None, mode },
+        FileEntryKind::File { bytes, .. } => BaseVersion {
+            content: removal.blob().map(CommittedContent::File),
+            size_and_mtime: Some((bytes, removal.mtime_ns)),
+            mode,
+        },
+        _ => BaseVersion { content: Some(content), size_and_mtime: None, mode },
     }
 }

@@ -1,39 +1,39 @@
-//! Fuzz target: what hosts send as a task's files.
+//! Fuzzes the validation of the output files that hosts send.
 
 use titan_fuzz::{arbitrary, check, draw, mutate, with_memory_limit};
-use titan_proto::capture::header;
-use titan_proto::files::{encode_entry, is_inside};
+use titan_proto::capture::encode_header;
+use titan_proto::files::{encode_entry, is_safe_relative_path};
 
 use super::*;
 
-/// Memory that may be reserved for a list that an entry claims to be long.
-const BOUND_BYTES: usize = 4 << 20;
+/// Memory that the decoder may preallocate because of an untrusted length prefix.
+const MAX_PREALLOCATED_BYTES: usize = 4 << 20;
 
-fn entry() -> Entry {
+fn arbitrary_entry() -> FileEntry {
     let names = ["out", "/", "..", ".", "a", "b", "\0", "x.png", "\u{e4}"];
-    let place = (draw::pick(&["", "out/"]).to_owned() + &draw::text(&names, 6)).into_bytes();
+    let task_path = (draw::pick(&["", "out/"]).to_owned() + &draw::text(&names, 6)).into_bytes();
     let kind = match draw::below(3) {
-        0 => EntryKind::File { bytes: draw::below(4) as u64, content: Content::Follows },
-        1 => EntryKind::Link { target: draw::text(&names, 6).into_bytes() },
+        0 => FileEntryKind::File { bytes: draw::below(4) as u64, content: ContentSource::Inline },
+        1 => FileEntryKind::Symlink { target: draw::text(&names, 6).into_bytes() },
         _ => arbitrary::value(),
     };
-    Entry { place, mode: draw::number() as u32, mtime_ns: draw::number().cast_signed(), kind }
+    FileEntry { path: task_path, mode: draw::number() as u32, mtime_ns: draw::number().cast_signed(), kind }
 }
 
-fn stream() -> Vec<u8> {
+fn arbitrary_stream() -> Vec<u8> {
     let mut stream = Vec::new();
     // A stream is accepted only if it has every declared output.
-    for place in ["out", "x.png"].into_iter().filter(|_| !draw::one_in(8)) {
-        let entry = Entry { place: place.into(), mode: 0o755, mtime_ns: 0, kind: EntryKind::Folder };
+    for task_path in ["out", "x.png"].into_iter().filter(|_| !draw::one_in(8)) {
+        let entry = FileEntry { path: task_path.into(), mode: 0o755, mtime_ns: 0, kind: FileEntryKind::Directory };
         let bytes = encode_entry(&entry).unwrap();
-        stream.extend(header(Channel::Entry, bytes.len() as u32).into_iter().chain(bytes));
+        stream.extend(encode_header(CaptureChannel::Entry, bytes.len() as u32).into_iter().chain(bytes));
     }
     for _ in 0..draw::below(6) {
         let (channel, bytes) = match draw::below(3) {
-            0 => (Channel::Content, draw::bytes(4)),
-            _ => (Channel::Entry, encode_entry(&entry()).unwrap_or_default()),
+            0 => (CaptureChannel::Content, draw::bytes(4)),
+            _ => (CaptureChannel::Entry, encode_entry(&arbitrary_entry()).unwrap_or_default()),
         };
-        stream.extend(header(channel, bytes.len() as u32));
+        stream.extend(encode_header(channel, bytes.len() as u32));
         stream.extend(bytes);
     }
     if draw::one_in(2) {
@@ -43,26 +43,28 @@ fn stream() -> Vec<u8> {
 }
 
 #[test]
-fn files_of_hosts() {
+fn accepted_streams_contain_only_declared_paths() {
     check!(|| {
-        let stream = stream();
-        let cut = 1 + draw::below(50);
-        with_memory_limit(BOUND_BYTES + 64 * stream.len(), || {
-            let outputs = ["out", "*.png"].map(|text| Output::new(text.as_bytes(), true).unwrap()).to_vec();
+        let stream = arbitrary_stream();
+        let chunk_size = 1 + draw::below(50);
+        with_memory_limit(MAX_PREALLOCATED_BYTES + 64 * stream.len(), || {
+            let outputs = ["out", "*.png"].map(|text| DeclaredOutput::new(text.as_bytes(), true).unwrap()).to_vec();
             let mut check = OutputCheck::new(&TaskFiles { outputs, ..TaskFiles::default() }).unwrap();
-            stream.chunks(cut).for_each(|piece| check.push(piece));
+            stream.chunks(chunk_size).for_each(|chunk| check.push(chunk));
             if check.finish().is_ok() {
-                let (mut reader, mut entries) = (EntryReader::default(), Vec::new());
-                let read = |channel, bytes: &[u8]| {
-                    entries
-                        .extend((channel == Channel::Entry).then(|| reader.push(bytes).unwrap()).into_iter().flatten());
+                let mut decoder = FileEntryDecoder::default();
+                let mut entries = Vec::new();
+                let on_record = |channel, bytes: &[u8]| {
+                    entries.extend(
+                        (channel == CaptureChannel::Entry).then(|| decoder.push(bytes).unwrap()).into_iter().flatten(),
+                    );
                 };
-                Splitter::default().push(&stream, read).unwrap();
-                for target in entries.iter().map(|entry| &entry.place[..]) {
-                    // A folder stands for all that is in it.
-                    let first = target.split(|byte| *byte == b'/').next().unwrap_or_default();
-                    let is_declared = first == b"out" || first.ends_with(b".png");
-                    assert!(is_inside(target) && is_declared, "{}", target.escape_ascii());
+                RecordSplitter::default().push(&stream, on_record).unwrap();
+                for path in entries.iter().map(|entry| &entry.path[..]) {
+                    // A declared directory covers all of its contents.
+                    let top_level = path.split(|byte| *byte == b'/').next().unwrap_or_default();
+                    let is_declared = top_level == b"out" || top_level.ends_with(b".png");
+                    assert!(is_safe_relative_path(path) && is_declared, "{}", path.escape_ascii());
                 }
             }
         });

@@ -1,7 +1,7 @@
 //! Runs seeded simulations of Titan.
 
 #[cfg(target_os = "linux")]
-mod commands;
+mod cli;
 #[cfg(target_os = "linux")]
 mod entropy;
 #[cfg(target_os = "linux")]
@@ -13,7 +13,7 @@ use std::process::ExitCode;
 
 #[cfg(target_os = "linux")]
 fn main() -> ExitCode {
-    commands::run()
+    cli::run()
 }
 
 #[cfg(not(target_os = "linux"))]

@@ -8,26 +8,26 @@ use std::sync::{Mutex, mpsc};
 use std::time::Instant;
 use std::{env, thread};
 
-use titan_sim::{Outcome, Rule, Scenario, Violation};
+use titan_sim::{OracleRule, RuleViolation, SimScenario, SimulationOutcome};
 
 /// The subcommand that runs one seed and prints only its outcome.
-pub(crate) const CHILD: &str = "child";
+pub(crate) const CHILD_SUBCOMMAND: &str = "child";
 /// Number of violations of each rule that are printed with their scenario.
-const MAX_DETAILED: usize = 2;
+const MAX_DETAILED_VIOLATIONS: usize = 2;
 /// Number of seeds that the summary lists for each rule.
-const MAX_LISTED: usize = 20;
+const MAX_LISTED_SEEDS: usize = 20;
 
 #[derive(Default)]
-struct Summary {
-    seeds: u64,
+struct SeedSummary {
+    seed_count: u64,
     counts: BTreeMap<String, u64>,
-    violations: BTreeMap<Rule, Vec<u64>>,
+    violations: BTreeMap<OracleRule, Vec<u64>>,
 }
 
 pub(crate) fn run(seeds: Range<u64>, max_violations: usize) -> ExitCode {
     let started = Instant::now();
     let seeds = Mutex::new(seeds);
-    let mut summary = Summary::default();
+    let mut summary = SeedSummary::default();
     let next_seed = || seeds.lock().ok()?.next();
     thread::scope(|scope| {
         let (sender, outcomes) = mpsc::sync_channel(0);
@@ -39,7 +39,7 @@ pub(crate) fn run(seeds: Range<u64>, max_violations: usize) -> ExitCode {
         drop(sender);
         for (seed, outcome) in outcomes {
             summary.add(seed, outcome);
-            if summary.failed() >= max_violations {
+            if summary.violation_count() >= max_violations {
                 break;
             }
         }
@@ -47,34 +47,42 @@ pub(crate) fn run(seeds: Range<u64>, max_violations: usize) -> ExitCode {
     summary.counts.iter().for_each(|(event, count)| println!("{count:>10}  {event}"));
     for (rule, seeds) in &mut summary.violations {
         seeds.sort_unstable();
-        println!("{:>10}  violations of {rule:?}, seeds {:?}", seeds.len(), &seeds[..seeds.len().min(MAX_LISTED)]);
+        println!(
+            "{:>10}  violations of {rule:?}, seeds {:?}",
+            seeds.len(),
+            &seeds[..seeds.len().min(MAX_LISTED_SEEDS)]
+        );
     }
-    println!("{} seeds, {} violations, {:.1?}", summary.seeds, summary.failed(), started.elapsed());
-    ExitCode::from(u8::from(summary.failed() > 0))
+    println!("{} seeds, {} violations, {:.1?}", summary.seed_count, summary.violation_count(), started.elapsed());
+    ExitCode::from(u8::from(summary.violation_count() > 0))
 }
 
-fn run_child(seed: u64) -> Outcome {
+fn run_child(seed: u64) -> SimulationOutcome {
     let program = env::current_exe().expect("the path of this program is known");
-    let output = Command::new(program).args([CHILD, &seed.to_string()]).output().expect("this program can be run");
+    let output =
+        Command::new(program).args([CHILD_SUBCOMMAND, &seed.to_string()]).output().expect("this program can be run");
     serde_json::from_slice(&output.stdout).unwrap_or_else(|_| {
-        Outcome::failed(Rule::Panic, format!("{}: {}", output.status, String::from_utf8_lossy(&output.stderr)))
+        SimulationOutcome::failed(
+            OracleRule::Panic,
+            format!("{}: {}", output.status, String::from_utf8_lossy(&output.stderr)),
+        )
     })
 }
 
-impl Summary {
-    fn add(&mut self, seed: u64, outcome: Outcome) {
-        self.seeds += 1;
+impl SeedSummary {
+    fn add(&mut self, seed: u64, outcome: SimulationOutcome) {
+        self.seed_count += 1;
         outcome.counts.into_iter().for_each(|(event, count)| *self.counts.entry(event).or_default() += count);
-        let Some(Violation { rule, detail }) = outcome.violation else { return };
+        let Some(RuleViolation { rule, detail }) = outcome.violation else { return };
         let seeds = self.violations.entry(rule).or_default();
         seeds.push(seed);
         println!("seed {seed} violates {rule:?}: {detail}");
-        if seeds.len() <= MAX_DETAILED {
-            println!("{}  to see the trace, run: simulate seed {seed}", Scenario::generate(seed));
+        if seeds.len() <= MAX_DETAILED_VIOLATIONS {
+            println!("{}  to see the trace, run: simulate seed {seed}", SimScenario::generate(seed));
         }
     }
 
-    fn failed(&self) -> usize {
+    fn violation_count(&self) -> usize {
         self.violations.values().map(Vec::len).sum()
     }
 }

@@ -1,4 +1,5 @@
-//! Replaces the C library's wall clock, sleep, CPU count and writes, which the product uses without going through a trait.
+//! Interposes the libc functions that Titan calls without going through a trait: the wall clock, sleep, CPU affinity
+//! and writes.
 
 #![expect(unsafe_code, reason = "a C symbol can only be interposed with unsafe code")]
 
@@ -6,14 +7,14 @@ use std::ffi::{c_int, c_void};
 
 use libc::{clockid_t, iovec, off64_t, timespec};
 use rustix::time::ClockId;
-use titan_sim::{refuses_write, wall_clock};
+use titan_sim::{should_fail_write, wall_clock};
 
 /// # Safety
 /// `time` must be valid for writing.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_int {
     let (tv_sec, tv_nsec) = if clock == libc::CLOCK_MONOTONIC {
-        // This is frequent, and `rustix` reads it without a system call.
+        // This clock is read often, and `rustix` reads it without a syscall.
         let now = rustix::time::clock_gettime(ClockId::Monotonic);
         (now.tv_sec, now.tv_nsec)
     } else if let Some(now) = wall_clock().filter(|_| clock == libc::CLOCK_REALTIME) {
@@ -27,7 +28,7 @@ unsafe extern "C" fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_i
     0
 }
 
-/// Returns at once: nothing can happen while the simulation's only thread sleeps.
+/// Returns immediately, because nothing can happen while the simulation's only thread sleeps.
 #[unsafe(no_mangle)]
 extern "C" fn nanosleep(_duration: *const timespec, _remaining: *mut timespec) -> c_int {
     0
@@ -44,25 +45,25 @@ extern "C" fn clock_nanosleep(
     nanosleep(duration, remaining)
 }
 
-/// Gives a simulation one CPU on every machine, because the number limits how many inputs are read at once.
+/// Reports one CPU during a simulation, because the real CPU count would affect how many inputs are read concurrently.
 ///
 /// # Safety
-/// `mask` must be valid for writing `length` bytes, and at least one.
+/// `mask` must be valid for writing `length` bytes, and `length` must be at least 1.
 #[unsafe(no_mangle)]
-unsafe extern "C" fn sched_getaffinity(process: libc::pid_t, length: usize, mask: *mut u8) -> c_int {
+unsafe extern "C" fn sched_getaffinity(pid: libc::pid_t, length: usize, mask: *mut u8) -> c_int {
     // SAFETY: all writes stay within the caller's mask.
     unsafe {
         mask.write_bytes(0, length);
         if wall_clock().is_none() {
-            return libc::syscall(libc::SYS_sched_getaffinity, process, length, mask).min(0) as c_int;
+            return libc::syscall(libc::SYS_sched_getaffinity, pid, length, mask).min(0) as c_int;
         }
         mask.write(1);
     }
     0
 }
 
-fn unless_full(descriptor: c_int, write: impl FnOnce() -> libc::c_long) -> isize {
-    if !refuses_write(descriptor) {
+fn write_unless_full(fd: c_int, write: impl FnOnce() -> libc::c_long) -> isize {
+    if !should_fail_write(fd) {
         return write() as isize;
     }
     // SAFETY: the pointer is to this thread's `errno`.
@@ -71,25 +72,25 @@ fn unless_full(descriptor: c_int, write: impl FnOnce() -> libc::c_long) -> isize
 }
 
 /// # Safety
-/// As for the C library's function.
+/// The requirements of `write(2)` apply.
 #[unsafe(no_mangle)]
-unsafe extern "C" fn write(descriptor: c_int, buffer: *const c_void, length: usize) -> isize {
+unsafe extern "C" fn write(fd: c_int, buffer: *const c_void, length: usize) -> isize {
     // SAFETY: the arguments are passed on unchanged.
-    unless_full(descriptor, || unsafe { libc::syscall(libc::SYS_write, descriptor, buffer, length) })
+    write_unless_full(fd, || unsafe { libc::syscall(libc::SYS_write, fd, buffer, length) })
 }
 
 /// # Safety
-/// As for the C library's function.
+/// The requirements of `writev(2)` apply.
 #[unsafe(no_mangle)]
-unsafe extern "C" fn writev(descriptor: c_int, buffers: *const iovec, count: c_int) -> isize {
+unsafe extern "C" fn writev(fd: c_int, buffers: *const iovec, count: c_int) -> isize {
     // SAFETY: the arguments are passed on unchanged.
-    unless_full(descriptor, || unsafe { libc::syscall(libc::SYS_writev, descriptor, buffers, count) })
+    write_unless_full(fd, || unsafe { libc::syscall(libc::SYS_writev, fd, buffers, count) })
 }
 
 /// # Safety
-/// As for the C library's function.
+/// The requirements of `pwrite(2)` apply.
 #[unsafe(no_mangle)]
-unsafe extern "C" fn pwrite64(descriptor: c_int, buffer: *const c_void, length: usize, offset: off64_t) -> isize {
+unsafe extern "C" fn pwrite64(fd: c_int, buffer: *const c_void, length: usize, offset: off64_t) -> isize {
     // SAFETY: the arguments are passed on unchanged.
-    unless_full(descriptor, || unsafe { libc::syscall(libc::SYS_pwrite64, descriptor, buffer, length, offset) })
+    write_unless_full(fd, || unsafe { libc::syscall(libc::SYS_pwrite64, fd, buffer, length, offset) })
 }

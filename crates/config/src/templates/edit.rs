@@ -1,0 +1,171 @@
+//! The placeholders that `--plus` enables. Each one transforms a value, and most are modeled on shell parameter
+//! expansion.
+
+use regex_lite::{Captures, NoExpand, Regex};
+use serde::{Deserialize, Serialize};
+
+/// A transformation that a placeholder applies to a value.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ValueEdit {
+    /// Yields the first capture group of the regex, or the unchanged value if the regex does not match.
+    #[serde(rename = "keep")]
+    ExtractOrKeep(String),
+    /// Yields the first capture group of the regex, or an empty string if the regex does not match.
+    Extract(String),
+    Replace {
+        regex: String,
+        text: String,
+        is_global: bool,
+    },
+    ChangeCase {
+        regex: String,
+        is_upper: bool,
+    },
+    /// Yields a range of characters.
+    Substring {
+        start: usize,
+        length: Option<usize>,
+    },
+    /// Substitutes this text if the value is empty.
+    Default(String),
+}
+
+impl ValueEdit {
+    /// Parses the text between the braces. Returns `None` if it is not an edit, and an error if its regular expression is
+    /// invalid.
+    pub(super) fn parse(text: &str) -> Option<Result<Self, regex_lite::Error>> {
+        let edit = Self::parse_path_edit(text).or_else(|| Self::parse_parameter_expansion(text))?;
+        Some(match &edit {
+            Self::ExtractOrKeep(regex) | Self::Replace { regex, .. } | Self::ChangeCase { regex, .. } => {
+                Regex::new(regex).map(|_| edit.clone())
+            }
+            Self::Extract(_) | Self::Substring { .. } | Self::Default(_) => Ok(edit),
+        })
+    }
+
+    /// Parses an edit that extracts or strips the directory or extensions, such as `+/`, `+.` or `/..`.
+    fn parse_path_edit(text: &str) -> Option<Self> {
+        let dots = text.trim_start_matches(['+', '/']);
+        let dot_count =
+            Some(dots.len()).filter(|dot_count| *dot_count <= 3 && dots.bytes().all(|byte| byte == b'.'))?;
+        let extensions = format!(r"(?:\.[^/.]*){{{dot_count}}}");
+        match (&text[..text.len() - dot_count], dot_count) {
+            ("+/", 0) => Some(Self::Extract("(?s)^(.*)/".to_owned())),
+            ("+", 1..) => Some(Self::Extract(format!(r"\.([^/.]*(?:\.[^/.]*){{{}}})$", dot_count - 1))),
+            ("", 2..) => Some(Self::ExtractOrKeep(format!("(?s)^(.*){extensions}$"))),
+            ("/", 2..) => Some(Self::ExtractOrKeep(format!("(?s)^(?:.*/)?([^/]*?)(?:{extensions})?$"))),
+            _ => None,
+        }
+    }
+
+    /// Parses an edit in the syntax of shell parameter expansion, such as `:-default` or `%suffix`.
+    fn parse_parameter_expansion(text: &str) -> Option<Self> {
+        const OPERATORS: [&str; 14] = [":-", ":", "##", "#", "%%", "%", "//", "/#", "/%", "/", "^^", "^", ",,", ","];
+        let (operator, operand) =
+            OPERATORS.iter().find_map(|operator| Some((*operator, text.strip_prefix(operator)?)))?;
+        if operand.is_empty() {
+            return None;
+        }
+        let replace = |start_anchor: &str, end_anchor: &str| {
+            let (regex, text) = operand.split_once('/').filter(|(regex, _)| !regex.is_empty())?;
+            let regex = format!("{start_anchor}(?:{regex}){end_anchor}");
+            Some(Self::Replace { regex, text: text.to_owned(), is_global: operator == "//" })
+        };
+        match operator {
+            ":-" => Some(Self::Default(operand.to_owned())),
+            ":" => Some(match operand.split_once(':') {
+                Some((start, length)) => {
+                    Self::Substring { start: start.parse().ok()?, length: Some(length.parse().ok()?) }
+                }
+                None => Self::Substring { start: operand.parse().ok()?, length: None },
+            }),
+            "#" | "##" => {
+                let regex = format!("^(?{}:{operand})", if operator == "#" { "U" } else { "" });
+                Some(Self::Replace { regex, text: String::new(), is_global: false })
+            }
+            "%" => Some(Self::ExtractOrKeep(format!("^((?s).*)(?:{operand})$"))),
+            "%%" => Some(Self::ExtractOrKeep(format!("^((?s).*?)(?:{operand})$"))),
+            "/" | "//" => replace("", ""),
+            "/#" => replace("^", ""),
+            "/%" => replace("", "$"),
+            _ => {
+                let anchor = if operator.len() == 1 { "^" } else { "" };
+                Some(Self::ChangeCase { regex: format!("{anchor}(?:{operand})"), is_upper: operator.starts_with('^') })
+            }
+        }
+    }
+
+    pub(super) fn apply(&self, value: &[u8]) -> Vec<u8> {
+        if let Ok(text) = std::str::from_utf8(value) {
+            return self.apply_to_text(text).unwrap_or_else(|| text.to_owned()).into_bytes();
+        }
+        // Decode a non-UTF-8 value as Latin-1, so that its bytes survive the round trip.
+        let text: String = value.iter().copied().map(char::from).collect();
+        let encode =
+            |character: char| u8::try_from(character).map_or_else(|_| character.to_string().into(), |byte| vec![byte]);
+        self.apply_to_text(&text).unwrap_or(text).chars().flat_map(encode).collect()
+    }
+
+    /// Returns `None` if the value should be left unchanged.
+    fn apply_to_text(&self, value: &str) -> Option<String> {
+        let first_group = |regex: &str| Some(Regex::new(regex).ok()?.captures(value)?.get(1)?.as_str().to_owned());
+        match self {
+            Self::ExtractOrKeep(regex) => first_group(regex),
+            Self::Extract(regex) => Some(first_group(regex).unwrap_or_default()),
+            Self::Replace { regex, text, is_global } => {
+                Some(Regex::new(regex).ok()?.replacen(value, usize::from(!is_global), NoExpand(text)).into_owned())
+            }
+            Self::ChangeCase { regex, is_upper } => {
+                let change_case = |captures: &Captures<'_>| {
+                    if *is_upper { captures[0].to_uppercase() } else { captures[0].to_lowercase() }
+                };
+                Some(Regex::new(regex).ok()?.replace_all(value, change_case).into_owned())
+            }
+            Self::Substring { start, length } => {
+                Some(value.chars().skip(*start).take(length.unwrap_or(usize::MAX)).collect())
+            }
+            Self::Default(text) => value.is_empty().then(|| text.clone()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn apply_edits(placeholders: &str, value: &str) -> String {
+        let apply = |text| String::from_utf8(ValueEdit::parse(text).unwrap().unwrap().apply(value.as_bytes())).unwrap();
+        placeholders.split(' ').map(apply).collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn path_edits_handle_up_to_three_extensions() {
+        let path_edits = "+/ +. +.. +... .. ... /.. /...";
+        assert_eq!(apply_edits(path_edits, "d.x/e/f.a.b.c"), "d.x/e c b.c a.b.c d.x/e/f.a d.x/e/f f.a f");
+        assert_eq!(apply_edits(path_edits, "d.x/f.a"), "d.x a   d.x/f.a d.x/f.a f.a f.a");
+        assert_eq!(apply_edits("+/ +.", "f"), " ");
+    }
+
+    #[test]
+    fn edits_match_shell_parameter_expansion() {
+        assert_eq!(apply_edits(":2 :1:2 :-x", "äbcd"), "cd bc äbcd");
+        assert_eq!(apply_edits(":-x", ""), "x");
+        assert_eq!(apply_edits(r"#.*\. ##.*\. %\..* %%\..* #z", "a.b.c"), "b.c c a.b a a.b.c");
+        assert_eq!(apply_edits("/a/$1 //a/ /#b/x /%a/x", "aba"), "$1ba b aba abx");
+        assert_eq!(apply_edits("^a ^^a ,B ,,B", "aBa"), "ABa ABA aBa aba");
+    }
+
+    #[test]
+    fn non_utf8_bytes_are_preserved() {
+        assert_eq!(ValueEdit::parse("..").unwrap().unwrap().apply(b"\xe4.tar.gz"), b"\xe4");
+    }
+
+    #[test]
+    fn parse_ignores_other_text_and_rejects_invalid_regex() {
+        for text in ["", "#", "%", "/", "//", ".", "/.", "....", ":x", "/a", "print $1"] {
+            assert_eq!(ValueEdit::parse(text), None, "{text}");
+        }
+        assert!(ValueEdit::parse("#(").unwrap().is_err());
+    }
+}

@@ -1,0 +1,466 @@
+//! Templates for command arguments, paths and shell scripts, and their expansion with the values of a task.
+//!
+//! # Layout
+//! - this file: parsed templates and their expansion.
+//! - [`parser`]: parses the placeholders of `titan map`: `{}`, `{.}`, `{2/}`, `{#}` and so on.
+//! - [`edit`]: the additional placeholders that `--plus` enables.
+//! - [`packing`]: passes as many values to a task as fit on its command line.
+//! - [`shell`]: quotes values for their context in a shell script.
+
+pub mod edit;
+#[cfg(test)]
+mod fuzz;
+pub mod packing;
+pub mod parser;
+pub mod shell;
+
+use std::ops::Range;
+
+use serde::{Deserialize, Serialize};
+use titan_proto::command::{AgentPlaceholder, CommandArg};
+use titan_proto::files::{escape_glob, has_glob};
+
+use crate::as_text;
+use edit::ValueEdit;
+use shell::QuoteContext;
+
+/// The part of a path that a placeholder expands to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum PathPart {
+    /// The unmodified value.
+    #[serde(rename = "whole")]
+    Full,
+    /// The path without its extension.
+    WithoutExtension,
+    /// The last component of the path.
+    BaseName,
+    /// The parent directory.
+    #[serde(rename = "folder")]
+    Directory,
+    /// The last component without its extension.
+    BaseNameWithoutExtension,
+}
+
+/// Selects the values that a placeholder expands to, and how multiple values are split into arguments.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ValueSelector {
+    /// All values: one argument each if the placeholder is the entire argument, and otherwise joined by spaces.
+    All,
+    /// The value at this zero-based index.
+    At(usize),
+    /// The value at this position from the end, where 1 is the last value.
+    FromEnd(usize),
+    /// All values, joined by spaces into one argument.
+    Joined,
+    /// All values, one argument each. Text before the placeholder is prepended to the first value, and text after it is
+    /// appended to the last.
+    Separate,
+    /// All values, with the entire argument repeated for each value.
+    Repeated,
+}
+
+/// A parsed placeholder.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Placeholder {
+    /// One or more values of the task, or a path component of each.
+    Values {
+        #[serde(rename = "which")]
+        selector: ValueSelector,
+        part: PathPart,
+        /// Minimum width. Shorter values are padded with leading zeros.
+        width: usize,
+    },
+    /// One or more values of the task, each transformed by `edit`.
+    Edited {
+        #[serde(rename = "which")]
+        selector: ValueSelector,
+        edit: ValueEdit,
+    },
+    /// The one-based task number.
+    #[serde(rename = "number")]
+    TaskNumber,
+    /// The number of tasks when `titan map` started.
+    #[serde(rename = "total")]
+    TaskCount(u64),
+    /// The slot number, which only the agent that runs the task knows.
+    Slot,
+    /// The address of the current service replica.
+    Address,
+    /// The number of the current service replica's port with this name.
+    Port(String),
+    /// The endpoint of another service.
+    Service {
+        name: String,
+        /// The port name, or `None` for the service's first port.
+        port: Option<String>,
+    },
+}
+
+impl Placeholder {
+    fn selector(&self) -> Option<ValueSelector> {
+        match self {
+            Self::Values { selector, .. } | Self::Edited { selector, .. } => Some(*selector),
+            _ => None,
+        }
+    }
+
+    /// Returns the replacement text for each selected value.
+    fn expand_values(&self, values: &[Vec<u8>]) -> Vec<Vec<u8>> {
+        match self {
+            Self::Values { selector, part, width } => {
+                selector.select(values).iter().map(|value| zero_pad(path_part(value, *part), *width)).collect()
+            }
+            Self::Edited { selector, edit } => selector.select(values).iter().map(|value| edit.apply(value)).collect(),
+            _ => Vec::new(),
+        }
+    }
+
+    /// Converts to a placeholder that the agent expands on the host. Returns `None` if the replacement is known
+    /// locally.
+    fn agent_placeholder(&self) -> Option<AgentPlaceholder> {
+        match self {
+            Self::Values { .. } | Self::Edited { .. } | Self::TaskNumber | Self::TaskCount(_) => None,
+            Self::Slot => Some(AgentPlaceholder::Slot),
+            Self::Address => Some(AgentPlaceholder::Address),
+            Self::Port(name) => Some(AgentPlaceholder::Port(name.clone())),
+            Self::Service { name, port } => Some(AgentPlaceholder::Service { name: name.clone(), port: port.clone() }),
+        }
+    }
+
+    fn from_agent_placeholder(agent_placeholder: &AgentPlaceholder) -> Self {
+        match agent_placeholder {
+            AgentPlaceholder::Slot => Self::Slot,
+            AgentPlaceholder::Address => Self::Address,
+            AgentPlaceholder::Port(name) => Self::Port(name.clone()),
+            AgentPlaceholder::Service { name, port } => Self::Service { name: name.clone(), port: port.clone() },
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum TemplateSegment {
+    Text(#[serde(with = "as_text")] Vec<u8>),
+    #[serde(rename = "hole")]
+    Placeholder(Placeholder),
+}
+
+/// A command argument, path or script that consists of literal text and placeholders.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Template {
+    segments: Vec<TemplateSegment>,
+}
+
+impl From<&[u8]> for Template {
+    /// Creates a template without placeholders.
+    fn from(text: &[u8]) -> Self {
+        let mut template = Self::default();
+        template.push_text(text);
+        template
+    }
+}
+
+impl From<&CommandArg> for Template {
+    /// Creates a template from an argument whose only remaining placeholders are those that the agent expands.
+    fn from(arg: &CommandArg) -> Self {
+        let mut template = Self::default();
+        let mut start = 0;
+        for (offset, agent_placeholder) in &arg.placeholders {
+            let offset = *offset as usize;
+            template.push_text(&arg.text[start..offset]);
+            template.push_placeholder(Placeholder::from_agent_placeholder(agent_placeholder));
+            start = offset;
+        }
+        template.push_text(&arg.text[start..]);
+        template
+    }
+}
+
+impl Template {
+    /// Appends literal text.
+    pub fn push_text(&mut self, text: &[u8]) {
+        match self.segments.last_mut() {
+            _ if text.is_empty() => {}
+            Some(TemplateSegment::Text(last)) => last.extend_from_slice(text),
+            _ => self.segments.push(TemplateSegment::Text(text.to_vec())),
+        }
+    }
+
+    pub fn push_placeholder(&mut self, placeholder: Placeholder) {
+        self.segments.push(TemplateSegment::Placeholder(placeholder));
+    }
+
+    pub fn has_placeholders(&self) -> bool {
+        self.segments.iter().any(|segment| matches!(segment, TemplateSegment::Placeholder(_)))
+    }
+
+    fn selectors(&self) -> impl Iterator<Item = ValueSelector> {
+        self.segments.iter().filter_map(|segment| {
+            if let TemplateSegment::Placeholder(placeholder) = segment { placeholder.selector() } else { None }
+        })
+    }
+
+    /// Returns the number of placeholders that expand to task values.
+    pub fn value_placeholder_count(&self) -> usize {
+        self.selectors().count()
+    }
+
+    /// Returns `true` if a placeholder selects a single value by position or name.
+    pub fn has_positional_placeholder(&self) -> bool {
+        self.selectors().any(|selector| matches!(selector, ValueSelector::At(_) | ValueSelector::FromEnd(_)))
+    }
+
+    /// Replaces every [`ValueSelector::All`] with `new_selector`.
+    pub fn set_multi_value_selector(&mut self, new_selector: ValueSelector) {
+        for segment in &mut self.segments {
+            if let TemplateSegment::Placeholder(
+                Placeholder::Values { selector, .. } | Placeholder::Edited { selector, .. },
+            ) = segment
+                && *selector == ValueSelector::All
+            {
+                *selector = new_selector;
+            }
+        }
+    }
+
+    /// Returns `true` if the template contains the slot placeholder, which only the agent can expand.
+    pub fn uses_slot(&self) -> bool {
+        self.segments.contains(&TemplateSegment::Placeholder(Placeholder::Slot))
+    }
+
+    /// Returns the names of the services that the template refers to.
+    pub fn service_names(&self) -> impl Iterator<Item = &str> {
+        self.segments.iter().filter_map(|segment| match segment {
+            TemplateSegment::Placeholder(Placeholder::Service { name, .. }) => Some(name.as_str()),
+            _ => None,
+        })
+    }
+
+    /// Returns `true` if the literal text contains glob metacharacters.
+    pub fn has_glob(&self) -> bool {
+        self.segments.iter().any(|segment| matches!(segment, TemplateSegment::Text(text) if has_glob(text)))
+    }
+
+    /// Expands the template into one or more arguments, depending on its [`ValueSelector`].
+    pub fn expand_args(&self, values: &[Vec<u8>], task_number: u64) -> Vec<CommandArg> {
+        match (&self.segments[..], self.selectors().next()) {
+            ([_], Some(ValueSelector::All)) | (_, Some(ValueSelector::Repeated)) => {
+                values.iter().map(|value| self.expand(std::slice::from_ref(value), task_number)).collect()
+            }
+            (_, Some(ValueSelector::Separate)) => self.expand_separate_args(values, task_number),
+            _ => vec![self.expand(values, task_number)],
+        }
+    }
+
+    /// Expands the template, starting a new argument between consecutive values.
+    fn expand_separate_args(&self, values: &[Vec<u8>], task_number: u64) -> Vec<CommandArg> {
+        let mut args = Vec::new();
+        let mut current = Self::default();
+        for segment in &self.segments {
+            match segment {
+                TemplateSegment::Placeholder(placeholder) if placeholder.selector().is_some() => {
+                    for (index, text) in placeholder.expand_values(values).iter().enumerate() {
+                        if index > 0 {
+                            args.push(std::mem::take(&mut current).expand(&[], task_number));
+                        }
+                        current.push_text(text);
+                    }
+                }
+                segment => current.segments.push(segment.clone()),
+            }
+        }
+        args.push(current.expand(&[], task_number));
+        args
+    }
+
+    /// Expands the template into a single argument, joining multiple values with spaces.
+    pub fn expand(&self, values: &[Vec<u8>], task_number: u64) -> CommandArg {
+        self.expand_with(values, task_number, |_, values| values.join(&b' '))
+    }
+
+    /// Expands the template into a single argument.
+    ///
+    /// `quote` receives the index and the replacement values of each placeholder, and returns the text to insert.
+    pub fn expand_with(
+        &self,
+        values: &[Vec<u8>],
+        task_number: u64,
+        quote: impl Fn(usize, &[Vec<u8>]) -> Vec<u8>,
+    ) -> CommandArg {
+        let mut arg = CommandArg::default();
+        let mut index = 0;
+        for segment in &self.segments {
+            let placeholder = match segment {
+                TemplateSegment::Text(text) => {
+                    arg.text.extend_from_slice(text);
+                    continue;
+                }
+                TemplateSegment::Placeholder(placeholder) => placeholder,
+            };
+            match placeholder {
+                Placeholder::TaskNumber => arg.text.extend(quote(index, &[task_number.to_string().into_bytes()])),
+                Placeholder::TaskCount(task_count) => {
+                    arg.text.extend(quote(index, &[task_count.to_string().into_bytes()]));
+                }
+                Placeholder::Values { .. } | Placeholder::Edited { .. } => {
+                    arg.text.extend(quote(index, &placeholder.expand_values(values)));
+                }
+                _ => {
+                    // The agent expands this placeholder. A quoted empty value consists of opening and closing quotes
+                    // of equal length, so the insertion offset is in the middle.
+                    let quotes = quote(index, &[Vec::new()]);
+                    arg.placeholders.extend(
+                        placeholder
+                            .agent_placeholder()
+                            .map(|agent_placeholder| ((arg.text.len() + quotes.len() / 2) as u32, agent_placeholder)),
+                    );
+                    arg.text.extend(quotes);
+                }
+            }
+            index += 1;
+        }
+        arg
+    }
+
+    pub fn expand_text(&self, values: &[Vec<u8>], task_number: u64) -> Vec<u8> {
+        self.expand(values, task_number).text
+    }
+
+    /// Expands the template into a path. If the template is a glob, the values are escaped so that they match
+    /// literally.
+    pub fn expand_path(&self, values: &[Vec<u8>], task_number: u64) -> Vec<u8> {
+        match self.has_glob() {
+            true => self.expand_with(values, task_number, |_, values| escape_glob(&values.join(&b' '))).text,
+            false => self.expand_text(values, task_number),
+        }
+    }
+
+    /// Expands the template into one path, or into one path per value for [`ValueSelector::Repeated`].
+    pub fn expand_paths(&self, values: &[Vec<u8>], task_number: u64) -> Vec<Vec<u8>> {
+        match self.selectors().next() {
+            Some(ValueSelector::Repeated) => {
+                values.chunks(1).map(|value| self.expand_path(value, task_number)).collect()
+            }
+            _ => vec![self.expand_path(values, task_number)],
+        }
+    }
+
+    /// Expands the template into a new template without placeholders.
+    pub fn expand_to_literal(&self, values: &[Vec<u8>], task_number: u64) -> Self {
+        Self::from(&self.expand_text(values, task_number)[..])
+    }
+}
+
+impl ValueSelector {
+    fn select(self, values: &[Vec<u8>]) -> &[Vec<u8>] {
+        let value_at = |index: usize| values.get(index..=index);
+        // The index can be out of range if the task's row has too few columns. The placeholder then expands to nothing.
+        let selected = match self {
+            Self::All | Self::Joined | Self::Separate | Self::Repeated => Some(values),
+            Self::At(index) => value_at(index),
+            Self::FromEnd(position) => values.len().checked_sub(position).and_then(value_at),
+        };
+        selected.unwrap_or_default()
+    }
+}
+
+/// A shell script template, together with the quoting context of each placeholder.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShellTemplate {
+    line: Template,
+    #[serde(rename = "places")]
+    quote_contexts: Vec<QuoteContext>,
+}
+
+/// A placeholder in a position where its value cannot be quoted safely.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct UnquotablePlaceholder {
+    /// Zero-based index among the template's placeholders.
+    pub index: usize,
+    pub reason: &'static str,
+}
+
+impl ShellTemplate {
+    /// Determines the quoting context of each placeholder. Fails if a value could not be quoted safely.
+    pub fn new(line: Template) -> Result<Self, UnquotablePlaceholder> {
+        let mut script: Vec<u8> = Vec::new();
+        let mut ranges: Vec<Range<usize>> = Vec::new();
+        for segment in &line.segments {
+            match segment {
+                TemplateSegment::Text(text) => script.extend_from_slice(text),
+                TemplateSegment::Placeholder(_) => {
+                    ranges.push(script.len()..script.len() + 2);
+                    script.extend_from_slice(b"{}");
+                }
+            }
+        }
+        let quote_contexts = shell::quote_contexts(&script, &ranges).map_err(|error| UnquotablePlaceholder {
+            index: ranges.iter().position(|range| range.start == error.offset).unwrap_or(0),
+            reason: error.reason,
+        })?;
+        Ok(Self { line, quote_contexts })
+    }
+
+    pub fn template(&self) -> &Template {
+        &self.line
+    }
+
+    /// Returns `true` if every value placeholder is a standalone, unquoted shell word.
+    pub fn has_only_standalone_placeholders(&self) -> bool {
+        let placeholders = self.line.segments.iter().filter_map(|segment| {
+            if let TemplateSegment::Placeholder(placeholder) = segment { Some(placeholder) } else { None }
+        });
+        placeholders
+            .zip(&self.quote_contexts)
+            .all(|(placeholder, context)| placeholder.selector().is_none() || *context == QuoteContext::Word)
+    }
+
+    /// Expands the script, quoting each value for its context.
+    pub fn expand(&self, values: &[Vec<u8>], task_number: u64) -> CommandArg {
+        self.line.expand_with(values, task_number, |index, values| shell::quote(values, self.quote_contexts[index]))
+    }
+}
+
+/// Extracts a part of a path, following the rules of GNU parallel.
+fn path_part(value: &[u8], part: PathPart) -> Vec<u8> {
+    let last_slash = value.iter().rposition(|byte| *byte == b'/');
+    let base_name = last_slash.map_or(value, |index| &value[index + 1..]);
+    match part {
+        PathPart::Full => value.to_vec(),
+        PathPart::BaseName => base_name.to_vec(),
+        PathPart::Directory => dirname(value),
+        PathPart::WithoutExtension => value[..value.len() - extension_len(base_name)].to_vec(),
+        PathPart::BaseNameWithoutExtension => base_name[..base_name.len() - extension_len(base_name)].to_vec(),
+    }
+}
+
+/// Returns the parent directory of a path, like `dirname(1)`.
+fn dirname(value: &[u8]) -> Vec<u8> {
+    let trimmed_len = |path: &[u8]| path.iter().rposition(|byte| *byte != b'/').map_or(0, |last| last + 1);
+    let trimmed = &value[..trimmed_len(value)];
+    match trimmed.iter().rposition(|byte| *byte == b'/') {
+        None if value.first() == Some(&b'/') && trimmed.is_empty() => b"/".to_vec(),
+        None => b".".to_vec(),
+        Some(index) => match trimmed_len(&trimmed[..index]) {
+            0 => b"/".to_vec(),
+            end => trimmed[..end].to_vec(),
+        },
+    }
+}
+
+fn extension_len(base_name: &[u8]) -> usize {
+    base_name.iter().rposition(|byte| *byte == b'.').map_or(0, |index| base_name.len() - index)
+}
+
+/// Pads a number to `width` by inserting zeros after its sign.
+fn zero_pad(value: Vec<u8>, width: usize) -> Vec<u8> {
+    if value.len() >= width {
+        return value;
+    }
+    let (sign, digits) = value.split_at(usize::from(value.starts_with(b"-") || value.starts_with(b"+")));
+    [sign, &vec![b'0'; width - value.len()], digits].concat()
+}

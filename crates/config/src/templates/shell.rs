@@ -1,0 +1,465 @@
+//! Quotes values for insertion into a shell script, so that the task receives their exact bytes.
+//!
+//! A value is wrapped in its own single quotes, which is safe as long as its quoting context is known. The quotes are
+//! omitted only if the value has no special characters and cannot combine with the adjacent text.
+//!
+//! The scanner tracks only as much syntax as quoting requires. Syntax that shells interpret differently, or
+//! that would require a full parser, makes the rest of the script ambiguous. Such syntax is allowed, but any
+//! placeholder after it is rejected.
+
+use std::ops::Range;
+
+use serde::{Deserialize, Serialize};
+
+/// The syntactic context of a placeholder in a shell script, which determines how its value is quoted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum QuoteContext {
+    /// A standalone, unquoted word.
+    Word,
+    /// Part of an unquoted word, directly after punctuation that cannot combine with the value, such as `.` or `/`.
+    #[serde(rename = "after_mark")]
+    AfterPunctuation,
+    /// Any other part of an unquoted word.
+    #[serde(rename = "plain")]
+    Unquoted,
+    DoubleQuoted,
+    SingleQuoted,
+}
+
+/// The error for a placeholder whose value cannot be quoted safely.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct QuoteError {
+    /// Byte offset of the placeholder in the script.
+    pub offset: usize,
+    pub reason: &'static str,
+}
+
+/// A syntactic construct that encloses the scanner's position.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ShellConstruct {
+    TopLevel,
+    DoubleQuotes,
+    SingleQuotes,
+    Comment,
+    Backticks,
+    /// `${…}`
+    ParameterExpansion,
+    /// `$((…))`, with the number of unclosed parentheses inside it.
+    Arithmetic(u32),
+    /// `$(…)`, with the number of unclosed parentheses inside it.
+    CommandSubstitution(u32),
+}
+
+/// Words that the shell treats as keywords at the start of a command.
+const RESERVED_WORDS: [&str; 17] = [
+    "select", "coproc", "if", "then", "else", "elif", "fi", "do", "done", "case", "esac", "while", "until", "for",
+    "in", "function", "time",
+];
+
+/// Characters that end a word.
+const WORD_DELIMITERS: &[u8] = b" \t\n;&|()<>";
+
+/// Characters that can safely precede an unquoted value within a word. They terminate a variable name, and cannot
+/// combine with the value to form shell syntax.
+const SAFE_PUNCTUATION: &[u8] = b"./-,:@%+";
+
+/// Returns the quoting context of each placeholder. The ranges must be sorted and must not overlap.
+///
+/// Fails at the first placeholder whose value cannot be quoted safely.
+pub fn quote_contexts(script: &[u8], placeholders: &[Range<usize>]) -> Result<Vec<QuoteContext>, QuoteError> {
+    let mut scanner = ShellScanner {
+        script,
+        offset: 0,
+        stack: Vec::new(),
+        is_word_start: true,
+        heredoc_delimiter_start: None,
+        ambiguity: None,
+    };
+    let mut contexts = Vec::new();
+    for placeholder in placeholders {
+        while scanner.offset < placeholder.start {
+            scanner.step(placeholder.start);
+        }
+        contexts.push(
+            scanner.quote_context(placeholder).map_err(|reason| QuoteError { offset: placeholder.start, reason })?,
+        );
+        scanner.offset = placeholder.end;
+        scanner.is_word_start = false;
+    }
+    Ok(contexts)
+}
+
+struct ShellScanner<'a> {
+    script: &'a [u8],
+    offset: usize,
+    stack: Vec<ShellConstruct>,
+    is_word_start: bool,
+    /// Offset of a here-document's delimiter. The body of the here-document starts on the following line.
+    heredoc_delimiter_start: Option<usize>,
+    /// Set after ambiguous syntax. Holds the error message for any later placeholder.
+    ambiguity: Option<&'static str>,
+}
+
+impl ShellScanner<'_> {
+    fn current_construct(&self) -> ShellConstruct {
+        self.stack.last().copied().unwrap_or(ShellConstruct::TopLevel)
+    }
+
+    fn quote_context(&self, placeholder: &Range<usize>) -> Result<QuoteContext, &'static str> {
+        if let Some(reason) = self.ambiguity {
+            return Err(reason);
+        }
+        if let Some(start) = self.heredoc_delimiter_start {
+            let delimiter_text = self.script[start..self.offset].trim_ascii_start();
+            if delimiter_text.is_empty() || !delimiter_text.iter().any(|byte| WORD_DELIMITERS.contains(byte)) {
+                return Err("the placeholder is a here-document delimiter; use a fixed delimiter");
+            }
+        }
+        if self.stack.contains(&ShellConstruct::ParameterExpansion) {
+            return Err("the placeholder is inside ${…}; assign the placeholder to a variable first: v={}");
+        }
+        if self.stack.iter().any(|construct| matches!(construct, ShellConstruct::Arithmetic(_))) {
+            return Err("the placeholder is inside $((…)); assign the placeholder to a variable first: v={}");
+        }
+        match self.current_construct() {
+            ShellConstruct::Comment => Err("the placeholder is inside a comment"),
+            ShellConstruct::Backticks => Err("the placeholder is inside backticks; use $(…) instead"),
+            ShellConstruct::SingleQuotes => Ok(QuoteContext::SingleQuoted),
+            _ if self.follows_unescaped(b'$') => {
+                Err("the placeholder follows a '$', so its value would be read as a variable name")
+            }
+            _ if self.follows_unescaped(b'\\') => {
+                Err("the placeholder follows a backslash, which would escape the first character of the value; remove \
+                     the backslash")
+            }
+            ShellConstruct::DoubleQuotes => Ok(QuoteContext::DoubleQuoted),
+            _ if self.is_in_subscript() => Err(
+                "the placeholder is inside an array index, so the shell would evaluate the value as an expression; \
+                 assign the placeholder to a variable first: v={}",
+            ),
+            _ if self.is_standalone_word(placeholder) => Ok(QuoteContext::Word),
+            _ if self.previous_byte().is_some_and(|byte| SAFE_PUNCTUATION.contains(&byte)) => {
+                Ok(QuoteContext::AfterPunctuation)
+            }
+            _ => Ok(QuoteContext::Unquoted),
+        }
+    }
+
+    fn previous_byte(&self) -> Option<u8> {
+        self.offset.checked_sub(1).map(|offset| self.script[offset])
+    }
+
+    /// Returns `true` if the placeholder is a standalone word. A placeholder next to `<`, `>` or `&` does not count,
+    /// because the shell could read its value as a file descriptor.
+    fn is_standalone_word(&self, placeholder: &Range<usize>) -> bool {
+        let is_boundary = |byte: &u8| b" \t\n;|()".contains(byte);
+        let starts_word = self.is_word_start && self.previous_byte().as_ref().is_none_or(is_boundary);
+        starts_word && self.script.get(placeholder.end).is_none_or(is_boundary)
+    }
+
+    /// Returns `true` if the previous byte is `byte` and is not escaped by a backslash.
+    fn follows_unescaped(&self, byte: u8) -> bool {
+        let Some(previous_offset) = self.offset.checked_sub(1) else { return false };
+        let backslash_count = self.script[..previous_offset].iter().rev().take_while(|byte| **byte == b'\\').count();
+        self.script[previous_offset] == byte && backslash_count % 2 == 0
+    }
+
+    /// Returns `true` if the position is inside an unclosed array subscript, as in `a[1+`.
+    fn is_in_subscript(&self) -> bool {
+        let is_inside_brackets = |byte: &&u8| !b"]\n;".contains(byte);
+        let mut preceding_bytes =
+            self.script[..self.offset].iter().rev().take_while(is_inside_brackets).skip_while(|byte| **byte != b'[');
+        preceding_bytes.next().is_some()
+            && preceding_bytes.next().is_some_and(|byte| byte.is_ascii_alphanumeric() || *byte == b'_')
+    }
+
+    /// Consumes the next token, without advancing past `end`.
+    ///
+    /// Each `step_*` method returns the number of bytes to consume.
+    fn step(&mut self, end: usize) {
+        let byte = self.script[self.offset];
+        let rest = &self.script[self.offset..end];
+        let length = match self.current_construct() {
+            ShellConstruct::SingleQuotes => self.step_until(b'\''),
+            ShellConstruct::Comment => self.step_until(b'\n'),
+            ShellConstruct::Backticks => self.step_backticks(byte),
+            _ if rest.starts_with(b"\\\n") => self.step_line_continuation(),
+            ShellConstruct::Arithmetic(depth) => self.step_arithmetic(depth, byte, rest),
+            _ if byte == b'\\' => {
+                self.is_word_start = false;
+                2
+            }
+            ShellConstruct::DoubleQuotes => self.step_double_quotes(byte, rest),
+            ShellConstruct::ParameterExpansion => self.step_parameter_expansion(byte, rest),
+            ShellConstruct::TopLevel | ShellConstruct::CommandSubstitution(_) => self.step_unquoted(byte, rest),
+        };
+        self.offset = (self.offset + length).min(end);
+        if byte == b'\n' && self.heredoc_delimiter_start.is_some() {
+            self.mark_ambiguous(
+                "the placeholder may be inside a here-document; set v={} before the here-document and use $v inside it",
+            );
+        }
+    }
+
+    fn step_backticks(&mut self, byte: u8) -> usize {
+        if b"\\'\"#".contains(&byte) {
+            self.mark_ambiguous("the placeholder follows a `…` command with quotes; replace the backticks with $(…)");
+        }
+        self.step_until(b'`')
+    }
+
+    fn step_double_quotes(&mut self, byte: u8, rest: &[u8]) -> usize {
+        match self.detect_expansion(rest) {
+            Some((construct, length)) => self.push_construct(construct, length),
+            None if byte == b'"' => self.pop_construct(1),
+            None => 1,
+        }
+    }
+
+    fn step_parameter_expansion(&mut self, byte: u8, rest: &[u8]) -> usize {
+        if let Some((construct, length)) = self.detect_expansion(rest) {
+            return self.push_construct(construct, length);
+        }
+        let is_quoted = self.stack.contains(&ShellConstruct::DoubleQuotes);
+        match byte {
+            b'$' if rest.starts_with(b"$'") => {
+                self.mark_ambiguous("the placeholder follows a $'…' inside ${…}; use $(printf …) instead");
+            }
+            b'}' => return self.pop_construct(1),
+            b'\'' | b'"' if is_quoted => {
+                self.mark_ambiguous(
+                    "the placeholder follows a quote character inside \"${…}\", and shells parse such quotes \
+                     inconsistently",
+                );
+            }
+            b'\'' => return self.push_construct(ShellConstruct::SingleQuotes, 1),
+            b'"' => return self.push_construct(ShellConstruct::DoubleQuotes, 1),
+            _ => {}
+        }
+        1
+    }
+
+    fn step_arithmetic(&mut self, depth: u32, byte: u8, rest: &[u8]) -> usize {
+        if let Some((construct, length)) = self.detect_expansion(rest) {
+            return self.push_construct(construct, length);
+        }
+        match (byte, depth) {
+            (b'(', _) => self.replace_construct(ShellConstruct::Arithmetic(depth + 1)),
+            (b')', 1..) => self.replace_construct(ShellConstruct::Arithmetic(depth - 1)),
+            (b')', 0) if rest.starts_with(b"))") => return self.pop_construct(2),
+            (b')' | b'\'' | b'"' | b'#' | b'\\', _) => {
+                self.mark_ambiguous(
+                    "the placeholder follows a '$((' that could start either arithmetic or a subshell; for a subshell, \
+                     add a space: '$( ('",
+                );
+            }
+            _ => {}
+        }
+        1
+    }
+
+    fn step_unquoted(&mut self, byte: u8, rest: &[u8]) -> usize {
+        let was_word_start = std::mem::replace(&mut self.is_word_start, WORD_DELIMITERS.contains(&byte));
+        if let Some((construct, length)) = self.detect_expansion(rest) {
+            return self.push_construct(construct, length);
+        }
+        match byte {
+            b'$' if rest.starts_with(b"$'") => return self.step_ansi_c_quote(rest),
+            b'\'' => return self.push_construct(ShellConstruct::SingleQuotes, 1),
+            b'"' => return self.push_construct(ShellConstruct::DoubleQuotes, 1),
+            b'#' if was_word_start => return self.push_construct(ShellConstruct::Comment, 1),
+            b'<' if rest.starts_with(b"<<<") => return 3,
+            b'<' if rest.starts_with(b"<<") => {
+                let length = if rest.starts_with(b"<<-") { 3 } else { 2 };
+                self.heredoc_delimiter_start = Some(self.offset + length);
+                return length;
+            }
+            b'(' if rest.starts_with(b"((") => {
+                self.mark_ambiguous(
+                    "the placeholder follows '((', which is ambiguous; use '( (' for nested subshells or '$((…))' for \
+                     arithmetic",
+                );
+            }
+            b'c' if was_word_start && self.is_case_in_substitution(rest) => {
+                self.mark_ambiguous(
+                    "the placeholder is in or after a $(…) that contains a case statement; assign the placeholder to a \
+                     variable first: v={}",
+                );
+            }
+            b'(' | b')' => return self.step_parenthesis(byte),
+            _ => {}
+        }
+        1
+    }
+
+    /// Returns `true` if `rest` starts a `case` statement inside `$(…)`. Its patterns end in an unmatched `)`, so
+    /// finding the end of the `$(…)` would require a full parser.
+    fn is_case_in_substitution(&self, rest: &[u8]) -> bool {
+        let is_complete_word = rest.get(4).is_none_or(|byte| WORD_DELIMITERS.contains(byte) || *byte == b'\\');
+        rest.starts_with(b"case")
+            && is_complete_word
+            && self.stack.iter().any(|construct| matches!(construct, ShellConstruct::CommandSubstitution(_)))
+    }
+
+    /// Consumes a `$'…'` string. Shells disagree on whether an escaped quote terminates it.
+    fn step_ansi_c_quote(&mut self, rest: &[u8]) -> usize {
+        let text = &rest[2..];
+        let end = text.iter().position(|byte| *byte == b'\'');
+        match end {
+            Some(end) if !text[..end].ends_with(b"\\") => end + 3,
+            _ => {
+                self.mark_ambiguous(
+                    "the placeholder is in or after a $'…' that shells parse inconsistently; use \"$(printf \
+                     …)\" instead",
+                );
+                2
+            }
+        }
+    }
+
+    /// Consumes a backslash and a newline. The shell removes both, which may join the surrounding text into one token.
+    fn step_line_continuation(&mut self) -> usize {
+        let may_join_token = |byte: &u8| {
+            b"$({<`\\".contains(byte)
+                || (byte.is_ascii_alphanumeric() && self.current_construct() != ShellConstruct::DoubleQuotes)
+        };
+        if self.script[..self.offset].last().is_some_and(may_join_token) {
+            self.mark_ambiguous(
+                "the placeholder follows a word that is split by a line continuation; write that word on one line",
+            );
+        }
+        2
+    }
+
+    fn step_parenthesis(&mut self, byte: u8) -> usize {
+        match (self.current_construct(), byte) {
+            (ShellConstruct::CommandSubstitution(depth), b'(') => {
+                self.replace_construct(ShellConstruct::CommandSubstitution(depth + 1));
+            }
+            (ShellConstruct::CommandSubstitution(0), _) => return self.pop_construct(1),
+            (ShellConstruct::CommandSubstitution(depth), _) => {
+                self.replace_construct(ShellConstruct::CommandSubstitution(depth - 1));
+            }
+            _ => {}
+        }
+        1
+    }
+
+    fn mark_ambiguous(&mut self, reason: &'static str) {
+        self.ambiguity.get_or_insert(reason);
+    }
+
+    /// If `rest` starts an expansion with `$` or a backtick, returns the construct and the length of its opening token.
+    fn detect_expansion(&mut self, rest: &[u8]) -> Option<(ShellConstruct, usize)> {
+        if rest.starts_with(b"$[") {
+            self.mark_ambiguous("the placeholder follows '$['; use '$((…))' for arithmetic instead");
+        }
+        let openers: [(&[u8], ShellConstruct); 4] = [
+            (b"$((", ShellConstruct::Arithmetic(0)),
+            (b"$(", ShellConstruct::CommandSubstitution(0)),
+            (b"${", ShellConstruct::ParameterExpansion),
+            (b"`", ShellConstruct::Backticks),
+        ];
+        let (opener, construct) = openers.into_iter().find(|(opener, _)| rest.starts_with(opener))?;
+        if construct == ShellConstruct::ParameterExpansion && rest.get(2).is_some_and(|byte| b" \t\n|(".contains(byte))
+        {
+            self.mark_ambiguous(
+                "the placeholder follows '${ …; }', which some shells run as a command; write $(…) instead",
+            );
+        }
+        Some((construct, opener.len()))
+    }
+
+    fn replace_construct(&mut self, construct: ShellConstruct) {
+        self.stack.pop();
+        self.stack.push(construct);
+    }
+
+    fn push_construct(&mut self, construct: ShellConstruct, length: usize) -> usize {
+        self.stack.push(construct);
+        self.is_word_start = matches!(construct, ShellConstruct::CommandSubstitution(_));
+        length
+    }
+
+    fn pop_construct(&mut self, length: usize) -> usize {
+        self.stack.pop();
+        self.is_word_start = false;
+        length
+    }
+
+    /// Consumes one byte, and leaves the current construct if that byte is `terminator`.
+    fn step_until(&mut self, terminator: u8) -> usize {
+        if self.script[self.offset] == terminator {
+            self.pop_construct(1);
+            self.is_word_start = terminator == b'\n';
+        }
+        1
+    }
+}
+
+/// Quotes values for `context`. They become separate words in [`QuoteContext::Word`], and are otherwise joined by
+/// spaces.
+pub fn quote(values: &[Vec<u8>], context: QuoteContext) -> Vec<u8> {
+    let escaped = || escape_single_quotes(&values.join(&b' '));
+    match context {
+        QuoteContext::Word => values.iter().map(|value| quote_word(value)).collect::<Vec<_>>().join(&b' '),
+        QuoteContext::AfterPunctuation => quote_word(&values.join(&b' ')),
+        QuoteContext::Unquoted => [b"'", &escaped()[..], b"'"].concat(),
+        // Close the double quotes around the value and reopen them, so that the value cannot combine with the text
+        // inside them.
+        QuoteContext::DoubleQuoted => [b"\"'", &escaped()[..], b"'\""].concat(),
+        QuoteContext::SingleQuoted => escaped(),
+    }
+}
+
+fn single_quote(value: &[u8]) -> Vec<u8> {
+    [b"'", &escape_single_quotes(value)[..], b"'"].concat()
+}
+
+fn escape_single_quotes(value: &[u8]) -> Vec<u8> {
+    value.iter().flat_map(|byte| if *byte == b'\'' { b"'\\''".to_vec() } else { vec![*byte] }).collect()
+}
+
+fn is_safe_unquoted(word: &[u8]) -> bool {
+    let is_safe = |byte: &u8| byte.is_ascii_alphanumeric() || b"_./-+,:@%".contains(byte);
+    !word.is_empty() && word.iter().all(is_safe) && !RESERVED_WORDS.iter().any(|reserved| reserved.as_bytes() == word)
+}
+
+/// Quotes and joins arguments into a command line that can be pasted into a shell.
+pub fn join_quoted(args: &[Vec<u8>]) -> Vec<u8> {
+    args.iter().map(|arg| quote_word(arg)).collect::<Vec<_>>().join(&b' ')
+}
+
+/// Quotes a word, keeping it on one line by writing newlines as `printf` escapes.
+///
+/// A word that ends in a newline is quoted literally instead, because command substitution strips trailing newlines.
+fn quote_word(word: &[u8]) -> Vec<u8> {
+    match word {
+        _ if is_safe_unquoted(word) => word.to_vec(),
+        [.., b'\n'] => single_quote(word),
+        _ if word.contains(&b'\n') => {
+            let escaped = word.iter().flat_map(|byte| match byte {
+                b'\n' => b"\\n".to_vec(),
+                b'\\' => b"\\\\".to_vec(),
+                other => vec![*other],
+            });
+            let escaped: Vec<u8> = escaped.collect();
+            [b"\"$(printf %b ", &single_quote(&escaped)[..], b")\""].concat()
+        }
+        _ => single_quote(word),
+    }
+}
+
+/// Formats a script for pasting into a shell. A one-line script is returned as is, and a longer one is wrapped in
+/// `sh -c`.
+pub fn format_script(script: &[u8]) -> Vec<u8> {
+    let script = script.trim_ascii_end();
+    match script.contains(&b'\n') {
+        false => script.to_vec(),
+        true => join_quoted(&[b"sh".to_vec(), b"-c".to_vec(), script.to_vec()]),
+    }
+}
+
+#[cfg(test)]
+mod tests;

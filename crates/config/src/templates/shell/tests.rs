@@ -1,0 +1,283 @@
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::process::{Command, Stdio};
+
+use proptest::prelude::*;
+
+use super::*;
+
+fn placeholder_ranges(script: &str) -> Vec<Range<usize>> {
+    script.match_indices("{}").map(|(offset, _)| offset..offset + 2).collect()
+}
+
+/// Returns the quoting context of the first `{}` in `script`.
+fn first_context(script: &str) -> Result<QuoteContext, &'static str> {
+    quote_contexts(script.as_bytes(), &placeholder_ranges(script)[..1])
+        .map(|contexts| contexts[0])
+        .map_err(|error| error.reason)
+}
+
+/// Replaces every `{}` in `script` with the quoted `value`. Returns `None` if a placeholder is rejected.
+fn expand(script: &str, value: &[u8]) -> Option<Vec<u8>> {
+    let ranges = placeholder_ranges(script);
+    let contexts = quote_contexts(script.as_bytes(), &ranges).ok()?;
+    let mut line = Vec::new();
+    let mut start = 0;
+    for (range, context) in ranges.iter().zip(contexts) {
+        line.extend_from_slice(&script.as_bytes()[start..range.start]);
+        line.extend(quote(&[value.to_vec()], context));
+        start = range.end;
+    }
+    line.extend_from_slice(&script.as_bytes()[start..]);
+    Some(line)
+}
+
+#[test]
+fn detects_quote_context() {
+    use QuoteContext::{AfterPunctuation, DoubleQuoted, SingleQuoted, Unquoted, Word};
+    for (script, expected) in [
+        ("echo {}", Word),
+        ("echo a{}b", Unquoted),
+        ("echo x={}", Unquoted),
+        ("echo >&{}", Unquoted),
+        ("echo a.{}", AfterPunctuation),
+        ("echo {}>x", Unquoted),
+        ("echo \"a {} b\"", DoubleQuoted),
+        ("echo 'a {} b'", SingleQuoted),
+        ("echo \"it's {}\"", DoubleQuoted),
+        ("echo '\"' {}", Word),
+        ("echo \\' {}", Word),
+        ("echo \"\\\"{}\"", DoubleQuoted),
+        ("echo \"$(echo {})\"", Word),
+        ("echo \"$(echo \"{}\")\"", DoubleQuoted),
+        ("echo \"$(echo x) {}\"", DoubleQuoted),
+        ("echo \"$( (echo x) ) {}\"", DoubleQuoted),
+        ("echo ${x:-\"a\"} {}", Word),
+        ("echo $((1 + (2))) {}", Word),
+        ("echo \"$((1 + (2)))\" '{}'", SingleQuoted),
+        ("echo a#b {}", Word),
+        ("echo $(x)#'\n' {}", Word),
+        ("# comment\necho {}", Word),
+        ("echo `date` {}", Word),
+        ("case x in x) echo {};; esac", Word),
+        ("case x in x) echo \"$(echo d)\" '{}';; esac", SingleQuoted),
+        ("p casey; p \"$(echo casey)\" '{}'", SingleQuoted),
+        ("IFS=$'\\t' read a; echo {}", Word),
+        ("cat <<< {}", Word),
+        ("cat <<EOF > {}.txt\nhello\nEOF", Unquoted),
+        ("echo \\\\{}", Unquoted),
+        ("echo a \\\n {}", Word),
+        ("ls file[0-9]{}", Unquoted),
+        ("[ -f {} ]", Word),
+    ] {
+        assert_eq!(first_context(script), Ok(expected), "{script}");
+    }
+}
+
+#[test]
+fn rejects_unquotable_placeholders() {
+    for script in [
+        "echo `echo {}`",
+        "echo # {}",
+        "echo \\\n# {}",
+        "cat <<EOF\n{}\nEOF",
+        "cat <<{}\nx\nEOF",
+        "cat <<E{}\nx\nEOF",
+        "echo ${x:-{}}",
+        "echo $((1 + {}))",
+        "echo ${}",
+        "echo $x$ ; echo ${}",
+        "echo \\{}",
+        "echo \"\\{}\"",
+        "echo $(case x in x) echo {};; esac)",
+        "p \"$(case x in x) echo d;; esac)\" '{}'",
+        "p \"${x:-it's} {}\"",
+        "p $'it\\'s' {}",
+        "p $'{}'",
+        "p `echo '`'` {}",
+        "p $((echo a) | cat) {}",
+        "p \"$[1]\" {}",
+        "((x = {}))",
+        "a[{}]=1",
+        "p $\\\n(echo {})",
+    ] {
+        assert!(first_context(script).is_err(), "{script}");
+    }
+}
+
+#[test]
+fn only_standalone_placeholder_yields_separate_words() {
+    let values = [b"a".to_vec(), b"b c".to_vec()];
+    assert_eq!(quote(&values, QuoteContext::Word), b"a 'b c'");
+    assert_eq!(quote(&values, QuoteContext::Unquoted), b"'a b c'");
+    assert_eq!(quote(&values, QuoteContext::DoubleQuoted), b"\"'a b c'\"");
+}
+
+#[test]
+fn join_quoted_quotes_only_unsafe_args() {
+    let args = ["echo", "a b", "it's", "", "x=1", "if"].map(|arg| arg.as_bytes().to_vec());
+    assert_eq!(String::from_utf8(join_quoted(&args)).unwrap(), r"echo 'a b' 'it'\''s' '' 'x=1' 'if'");
+}
+
+/// The installed shells. Missing shells are reported as skipped.
+static SHELLS: std::sync::LazyLock<Vec<&str>> = std::sync::LazyLock::new(|| {
+    ["sh", "dash", "bash"].into_iter().filter(|shell| titan_prerequisites::has_programs(&[shell])).collect()
+});
+
+/// Runs `line` in a temporary directory. Returns its stdout, and whether an injected command created the file `PWNED`.
+fn run_in_shell(shell: &str, line: &[u8]) -> (Vec<u8>, bool) {
+    let dir = tempfile::tempdir().unwrap();
+    let mut command = Command::new(shell);
+    command.arg("-c").arg(OsStr::from_bytes(line)).stdin(Stdio::null()).current_dir(dir.path());
+    let output = command.env("a", "VARIABLE").env("abc", "VARIABLE").output().unwrap();
+    let was_injected = dir.path().join("PWNED").exists();
+    (output.stdout, was_injected)
+}
+
+/// Returns values that attempt to escape from their quotes, for each context that the scanner could misidentify.
+fn injection_payloads() -> Vec<Vec<u8>> {
+    let payloads = [
+        "; >PWNED; ",
+        "$(>PWNED)",
+        "`>PWNED`",
+        "'; >PWNED; '",
+        "\"; >PWNED; \"",
+        "'$(>PWNED)'",
+        "\"$(>PWNED)\"",
+        ") ; >PWNED; (",
+        ")\"; >PWNED; \"",
+        "'\n>PWNED\n'",
+        "\n>PWNED\n",
+        "}; >PWNED; {",
+        "a[$(>PWNED)]",
+        "bc",
+        "root",
+        "x\\",
+        "\\'; >PWNED; '",
+        "EOF\n>PWNED\n",
+        "",
+        "a b",
+        "*",
+        "é\u{7f}\t",
+    ];
+    payloads.iter().map(|payload| payload.as_bytes().to_vec()).filter(|value| is_preserved_by_shell(value)).collect()
+}
+
+/// macOS ships bash 3.2, which uses 0x01 and 0x7f as internal escape bytes in command substitutions.
+fn is_preserved_by_shell(value: &[u8]) -> bool {
+    !cfg!(target_vendor = "apple") || !value.iter().any(|byte| matches!(byte, 0x01 | 0x7f))
+}
+
+fn trim_trailing_newlines(value: &[u8]) -> &[u8] {
+    let newline_count = value.iter().rev().take_while(|byte| **byte == b'\n').count();
+    &value[..value.len() - newline_count]
+}
+
+/// Scripts with tricky syntax. Most pass the value to the function `p`, which prints each argument between `<` and `>`.
+const SCRIPTS: [&str; 38] = [
+    "p {}",
+    "p \"{}\"",
+    "p '{}'",
+    "case x in x) p \"$(echo d)\" '{}';; esac",
+    "p casey; p \"$(echo d)\" '{}'",
+    "p \"$(case x in x) echo d;; esac)\" '{}'",
+    "p \"$(case x in (x) echo d;; esac)\" '{}'",
+    "p \"$(printf %s $((1+(2))) '{}')\"",
+    "p \"$(printf %s $((1+(2))))\" '{}'",
+    "p \"${x:-it's} {}\"",
+    "p ${x:-\"it's\"} {}",
+    "p ${x:-'}'} {}",
+    "p \\ #'\n{}'",
+    "p $'it\\'s' {}",
+    "p $'a\\tb' {}",
+    "p $'{}'",
+    "p $\"a\" {}",
+    "p $a{}",
+    "p \"$a{}\"",
+    "p ~{}",
+    "x=~{}; p \"$x\"",
+    "cat <<{}\nx\nEOF",
+    "cat <<EOF {}\nx\nEOF",
+    "p {} <<EOF\nx\nEOF",
+    "p $(echo a # it's )\necho b) {}",
+    "p $(echo x)#'\n' {}",
+    "p `echo '`'` {}",
+    "p `echo a` \"{}\"",
+    "p \"$( (echo a) )\" \"{}\"",
+    "p $((1 << 2)) {}",
+    "p \"$(cat <<EOF\nx)\nEOF\n)\" {}",
+    "p $( echo \\) ) '{}'",
+    "p $((echo a) | cat) '{}'",
+    "(p {})",
+    "{ p {}; }",
+    "p \"a\"'b'{}\"c\"",
+    "x={}; p \"$x\"",
+    "p \"`echo \\\"`\" {}",
+];
+
+#[test]
+fn values_cannot_inject_commands_in_any_shell() {
+    for script in SCRIPTS {
+        for value in injection_payloads() {
+            let Some(line) = expand(&format!("p() {{ printf '<%s>' \"$@\"; }}\n{script}"), &value) else {
+                continue;
+            };
+            for shell in &*SHELLS {
+                let (stdout, was_injected) = run_in_shell(shell, &line);
+                let printable_line = String::from_utf8_lossy(&line);
+                assert!(!was_injected, "{shell} ran a value: {printable_line}");
+                // Command substitution strips trailing newlines.
+                let expected = trim_trailing_newlines(&value);
+                let was_printed =
+                    expected.is_empty() || stdout.windows(expected.len()).any(|window| window == expected);
+                assert!(was_printed || script.starts_with("cat"), "{shell} lost a value: {printable_line}");
+                assert!(!String::from_utf8_lossy(&stdout).contains("/root"), "{shell}: {printable_line}");
+            }
+        }
+    }
+}
+
+/// Fragments that could mislead the scanner. Random scripts are built from these and [`CASE_FRAGMENT`].
+const SCRIPT_FRAGMENTS: [&str; 33] = [
+    "{}", "{}", " {} ", "'", "'", "\"", "\"", "`", "$(", ")", "$((", "))", "${x:-", "}", "(", ")", ";; esac", "\\",
+    "\n", " ", "#", "<<EOF", "EOF", "$", "$'", "a", ";", "|", "<", "((", "[", "=", "echo ",
+];
+const CASE_FRAGMENT: &str = "case x in x) ";
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(100))]
+
+    #[test]
+    fn quoted_values_round_trip_through_shell(
+        values in proptest::collection::vec(proptest::collection::vec(1_u8.., 0..12), 1..20),
+        texts in proptest::collection::vec("[ -~\n\t'\"\\\\$`!*?~#;&|(){}\\[\\]=]{0,12}", 1..20),
+    ) {
+        let values: Vec<Vec<u8>> = values.into_iter().chain(texts.into_iter().map(String::into_bytes)).filter(|value| is_preserved_by_shell(value)).collect();
+        let mut expected = Vec::new();
+        let mut script = Vec::new();
+        for value in &values {
+            script.extend(expand("printf '%s\\0' {} x{}y \"{}\" '{}' \"a$(printf %s '{}')\"\n", value).unwrap());
+            for (prefix, suffix) in [("", ""), ("x", "y"), ("", ""), ("", "")] {
+                expected.extend([prefix.as_bytes(), value, suffix.as_bytes(), b"\0"].concat());
+            }
+            expected.extend([b"a", trim_trailing_newlines(value), b"\0"].concat());
+        }
+        prop_assert_eq!(run_in_shell("sh", &script).0, expected);
+    }
+
+    #[test]
+    fn values_cannot_inject_commands_in_random_scripts(
+        fragments in proptest::collection::vec(proptest::sample::select([&SCRIPT_FRAGMENTS[..], &[CASE_FRAGMENT]].concat()), 1..14),
+    ) {
+        let script = fragments.concat();
+        if let Some(benign_line) = expand(&script, b"x") {
+            // Skip a shell in which the script triggers the check even with a harmless value.
+            for shell in SHELLS.iter().filter(|shell| **shell != "sh" && !run_in_shell(shell, &benign_line).1) {
+                for value in injection_payloads() {
+                    let line = expand(&script, &value).unwrap();
+                    prop_assert!(!run_in_shell(shell, &line).1, "{} ran a value: {}", shell, String::from_utf8_lossy(&line));
+                }
+            }
+        }
+    }
+}

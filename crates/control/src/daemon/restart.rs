@@ -1,0 +1,86 @@
+//! Restarts the daemons of hosts that have rebooted, provided that the leader's host can log in to them with `ssh`.
+
+use std::convert::Infallible;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use titan_collections::SortedMap;
+use titan_config::cluster::{Host, Reach, SshOptions};
+use titan_store::system::boxed;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use super::{Daemon, recovery};
+use crate::connection::{CallError, DaemonConnector, is_login_refused};
+use crate::daemon_hosts::daemon_hosts;
+use crate::membership::NodeId;
+use crate::protocol::DaemonCall;
+
+const PROBE_INTERVAL: Duration = Duration::from_secs(10);
+const MAX_BACKOFF: Duration = Duration::from_secs(600);
+/// Delay after a refused login. It is long because some hosts ban addresses with repeated failures.
+const REFUSED_LOGIN_BACKOFF: Duration = Duration::from_secs(3600);
+
+struct RestartBackoff {
+    delay: Duration,
+    retry_at: Instant,
+}
+
+pub(super) async fn run(daemon: &Arc<Daemon>) -> Infallible {
+    let mut backoffs = SortedMap::new();
+    loop {
+        sleep(PROBE_INTERVAL).await;
+        if let Err(error) = restart_unreachable_daemons(daemon, &mut backoffs).await {
+            tracing::debug!(%error, "cannot restart other daemons");
+        }
+    }
+}
+
+async fn restart_unreachable_daemons(
+    daemon: &Arc<Daemon>,
+    backoffs: &mut SortedMap<NodeId, RestartBackoff>,
+) -> io::Result<()> {
+    let unreachable_peers = daemon.call_all(&DaemonCall::Ping).await?;
+    backoffs.retain(|id, _| unreachable_peers.contains_key(id));
+    let is_due = |id: &NodeId| backoffs.get(id).is_none_or(|backoff| backoff.retry_at <= Instant::now());
+    let due_peers: Vec<NodeId> = unreachable_peers.into_keys().filter(is_due).collect();
+    if due_peers.is_empty() || *daemon.is_removed.borrow() {
+        return Ok(());
+    }
+    let membership = daemon.membership()?;
+    let cluster = recovery::read_specification(&daemon.directory.base_dir())?.batch.cluster;
+    let hosts: Vec<Host> =
+        daemon_hosts(&cluster).into_iter().filter(|host| matches!(host.reach, Reach::Ssh { .. })).collect();
+    // Use only the user and port. The configured keys, configuration files and jump hosts are specific to the machine
+    // that started the batch.
+    let ssh = SshOptions { user: cluster.ssh.user, port: cluster.ssh.port, ..SshOptions::default() };
+    let connector = DaemonConnector::new(&daemon.transport, hosts.clone(), &ssh).map_err(io::Error::other)?;
+    let mut logins = JoinSet::new();
+    for id in due_peers {
+        backoffs
+            .entry(id)
+            .or_insert(RestartBackoff { delay: PROBE_INTERVAL, retry_at: Instant::now() + REFUSED_LOGIN_BACKOFF });
+        let Some(node) = membership.node(id) else { continue };
+        let Some(host) = hosts.iter().find(|host| host.name == node.host) else { continue };
+        let connector = connector.clone();
+        let host = host.clone();
+        let name = node.daemon_name.clone();
+        logins.spawn(boxed(async move { (id, connector.call::<bool>(&host, &name, &DaemonCall::Start).await) }));
+    }
+    for (id, result) in logins.join_all().await {
+        match &result {
+            Ok(_) => tracing::info!(host = membership.host_name(id), "restarted a daemon"),
+            Err(error) => {
+                tracing::info!(host = membership.host_name(id), reason = error.to_string(), "cannot restart a daemon");
+            }
+        }
+        let Some(backoff) = backoffs.get_mut(&id) else { continue };
+        backoff.delay = match result {
+            Err(CallError::Launch(error)) if is_login_refused(&error) => REFUSED_LOGIN_BACKOFF,
+            _ => (backoff.delay * 2).min(MAX_BACKOFF),
+        };
+        backoff.retry_at = Instant::now() + backoff.delay;
+    }
+    Ok(())
+}

@@ -1,0 +1,332 @@
+//! Runs a manager together with its journal and sinks. The manager's records are journaled, and each effect is released
+//! once the preceding records are committed.
+//!
+//! The [`BatchDriver`](super::BatchDriver), which controls agents, shares this code with the
+//! [`JournalFollower`](super::follower::JournalFollower), which replays another manager's journal.
+
+use std::collections::VecDeque;
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use titan_manager::journal::{AddedHost, DurabilityGate, JournalEntry};
+use titan_manager::{FinishReason, HostId, Manager, ManagerEffect, ManagerEvent, ManagerRecord, TaskLifecycle};
+use titan_proto::id::TaskId;
+use titan_proto::message::ResultSummary;
+use titan_proto::time::Timestamp;
+use titan_store::dir::BatchDir;
+use titan_store::journal::{BatchJournal, CommitStatus, RecoveryScope, clone_io_error};
+use titan_store::now_ms;
+use titan_store::shutdown::{ShutdownReason, ShutdownReceiver};
+use titan_store::spool::Spool;
+use tokio::sync::watch;
+use tokio::time::interval;
+
+use super::clock::DriverClock;
+use super::notification::Notification;
+use super::{BatchDisposition, BatchObserver, REFRESH_INTERVAL, RunReport};
+use crate::sinks::{FinishOptions, SinkCommand, SinkEvent, SinkThread, is_disk_unwritable};
+
+/// A kernel result is not synced if computing it took less than this, because recomputing it after a power failure is
+/// cheaper.
+const MIN_COMPUTE_TIME_TO_SYNC: Duration = Duration::from_secs(1);
+
+/// The state that the driver and the follower have in common.
+pub(crate) struct BatchCore<'a> {
+    pub(super) manager: Manager,
+    pub(super) clock: DriverClock,
+    pub(super) journal: BatchJournal,
+    pub(super) sink: SinkThread,
+    pub(super) observer: &'a mut dyn BatchObserver,
+    pub(super) report: RunReport,
+    /// Names of all hosts that the batch has ever had, indexed by host ID.
+    pub(super) host_names: Vec<String>,
+    /// The first error that deferred the delivery of a result until the batch is resumed.
+    pub(super) delivery_error: Option<io::Error>,
+    /// Number of tasks whose output files the sinks are currently committing.
+    pub(super) pending_commits: usize,
+    spool: Spool,
+    pub(super) gate: DurabilityGate,
+    /// The journal position that must be committed before new effects are released.
+    pub(super) appended_position: u64,
+    commit_status: watch::Receiver<CommitStatus>,
+    events: VecDeque<ManagerEvent>,
+    effects: VecDeque<ManagerEffect>,
+}
+
+/// A wakeup from the journal or the sinks.
+pub(super) enum IoProgress {
+    JournalCommitted,
+    Sink(SinkEvent),
+}
+
+impl<'a> BatchCore<'a> {
+    pub(crate) fn new(
+        manager: Manager,
+        host_names: &[String],
+        directory: &BatchDir,
+        sink: SinkThread,
+        observer: &'a mut dyn BatchObserver,
+    ) -> Self {
+        let journal = directory.journal().clone();
+        let appended_position = journal.committed_position();
+        let gate = match journal.recovery_scope() {
+            RecoveryScope::SameMachine => DurabilityGate::new(appended_position),
+            RecoveryScope::AnyReplica { .. } => DurabilityGate::new(appended_position).holding_starts(),
+        };
+        Self {
+            manager,
+            clock: DriverClock::start(now_ms()),
+            commit_status: journal.committed(),
+            journal,
+            sink,
+            observer,
+            report: RunReport::default(),
+            host_names: host_names.to_vec(),
+            delivery_error: None,
+            pending_commits: 0,
+            spool: directory.spool(),
+            gate,
+            appended_position,
+            events: VecDeque::new(),
+            effects: VecDeque::new(),
+        }
+    }
+
+    pub(crate) fn clock(&self) -> DriverClock {
+        self.clock
+    }
+
+    /// Queues an event for the manager.
+    pub(super) fn push_event(&mut self, event: ManagerEvent) {
+        self.events.push_back(event);
+    }
+
+    /// Journals an entry that does not come from the manager. Later effects wait until it is committed, as they do for
+    /// the manager's records.
+    pub(super) fn append_entry(&mut self, entry: JournalEntry) {
+        self.appended_position = self.journal.append([entry], None);
+    }
+
+    /// Journals a new host, and announces it to the sinks and the observer.
+    pub(super) fn add_host(&mut self, added_host: AddedHost) -> HostId {
+        let host = added_host.add_to(&mut self.host_names);
+        self.observer.on_notification(&Notification::HostAdded { host, name: added_host.name.clone() });
+        self.sink.enqueue(SinkCommand::SetHosts(self.host_names.as_slice().into()));
+        self.append_entry(JournalEntry::HostAdded(added_host));
+        host
+    }
+
+    /// Passes queued events to the manager until an effect is ready. The caller must perform that effect before calling
+    /// this method again.
+    pub(super) fn next_effect(&mut self, now: Timestamp) -> Option<ManagerEffect> {
+        loop {
+            if let Some(effect) = self.gate.pop_ready() {
+                return Some(effect);
+            }
+            while let Some(effect) = self.effects.pop_front() {
+                if let Some(effect) = self.gate.submit(self.appended_position, effect) {
+                    return Some(effect);
+                }
+            }
+            let event = self.events.pop_front().or_else(|| self.backpressure_event())?;
+            let mut effects = Vec::from(std::mem::take(&mut self.effects));
+            self.manager.handle(now, event, &mut effects);
+            self.effects = effects.into();
+        }
+    }
+
+    fn backpressure_event(&self) -> Option<ManagerEvent> {
+        let backpressure = self.sink.backpressure(&|| self.manager.total_slots());
+        let has_changed = backpressure != self.manager.backpressure() && !self.manager.has_finished();
+        has_changed.then_some(ManagerEvent::Backpressure(backpressure))
+    }
+
+    /// Performs an effect that does not involve an agent. `at_ms` is the original timestamp if the effect is replayed
+    /// from another machine.
+    pub(super) fn apply_effect(&mut self, effect: ManagerEffect, at_ms: Option<u64>) -> Option<Notification> {
+        match effect {
+            ManagerEffect::Send { .. }
+            | ManagerEffect::CloseSession { .. }
+            | ManagerEffect::AcceptResult { is_empty: true, .. } => {}
+            ManagerEffect::AcceptResult { attempt, task, .. } => {
+                self.spool.assign(attempt, task).unwrap_or_else(|error| self.fail(error));
+                // Count the result toward the backlog now. The sink receives it only after a journal sync, and any
+                // number of tasks could start in the meantime.
+                self.sink.add_to_backlog(task);
+            }
+            ManagerEffect::DiscardResult { attempt } => self.sink.discard(attempt),
+            ManagerEffect::Commit { task } => {
+                self.pending_commits += 1;
+                self.sink.enqueue(SinkCommand::Commit(task));
+            }
+            ManagerEffect::Reopen { task } => self.sink.enqueue(SinkCommand::Reopen(task)),
+            ManagerEffect::Record(record) => {
+                let result_file = self.result_file(&record);
+                let entry = JournalEntry::Manager { record, at_ms: at_ms.unwrap_or_else(now_ms) };
+                self.appended_position = self.journal.append([entry], result_file);
+            }
+            ManagerEffect::Deliver(outcome) => {
+                let notification = (outcome.state != TaskLifecycle::Completed)
+                    .then(|| Notification::TaskNotCompleted(outcome.clone()));
+                self.sink.enqueue(SinkCommand::TaskFinished(outcome, at_ms.unwrap_or_else(now_ms)));
+                return notification;
+            }
+            ManagerEffect::Report(report) => return Some(Notification::Manager(report)),
+            ManagerEffect::Finished(completion) => self.report.completion = Some(completion),
+        }
+        None
+    }
+
+    /// Returns the spool file that must be synced before `record` is committed, if any.
+    fn result_file(&self, record: &ManagerRecord) -> Option<PathBuf> {
+        let is_cheap = |summary: &ResultSummary| Duration::from_micros(summary.compute_us) < MIN_COMPUTE_TIME_TO_SYNC;
+        match record {
+            ManagerRecord::TaskFinished { outcome, summary: Some(summary) }
+                if outcome.process.is_none() && is_cheap(summary) =>
+            {
+                None
+            }
+            ManagerRecord::ResultAccepted(accepted) if accepted.summary.bytes > 0 => {
+                Some(self.spool.path(accepted.task))
+            }
+            ManagerRecord::TaskFinished { outcome, summary }
+                if outcome.has_result && summary.is_none_or(|summary| summary.bytes > 0) =>
+            {
+                Some(self.spool.path(outcome.task))
+            }
+            _ => None,
+        }
+    }
+
+    /// Flushes queued work to the sinks and the journal. Returns false if the journal has failed.
+    pub(super) fn flush(&mut self) -> bool {
+        self.sink.flush();
+        self.journal.flush()
+    }
+
+    /// Waits for progress from the journal or the sinks. Pass the result to [`BatchCore::on_progress`].
+    pub(super) async fn next_progress(&mut self) -> IoProgress {
+        tokio::select! {
+            Ok(()) = self.commit_status.changed() => IoProgress::JournalCommitted,
+            event = self.sink.next_event() => IoProgress::Sink(event),
+        }
+    }
+
+    pub(super) fn on_progress(&mut self, progress: IoProgress) {
+        match progress {
+            IoProgress::JournalCommitted => {
+                let status = self.commit_status.borrow_and_update().clone();
+                match status {
+                    Ok(position) => self.gate.mark_durable(position),
+                    Err(error) => self.fail(clone_io_error(&error)),
+                }
+            }
+            IoProgress::Sink(SinkEvent::Committed { task, result }) => self.on_committed(task, result),
+            IoProgress::Sink(SinkEvent::BacklogChanged) => {}
+            IoProgress::Sink(SinkEvent::Stalled(error)) => self.record_delivery_error(error),
+            IoProgress::Sink(SinkEvent::Reopened(task)) => self.push_event(ManagerEvent::Reopened { task }),
+            IoProgress::Sink(SinkEvent::Exited(result)) => result.map_or_else(|error| self.fail(error), drop),
+        }
+    }
+
+    fn on_committed(&mut self, task: TaskId, result: io::Result<Option<String>>) {
+        self.pending_commits -= 1;
+        let error = match result {
+            Ok(collision) => return self.push_event(ManagerEvent::Committed { task, error: collision }),
+            Err(error) => error,
+        };
+        if is_disk_unwritable(&error) {
+            self.journal.report_storage_failure(&error);
+        }
+        if !self.sink.can_deliver_later {
+            self.push_event(ManagerEvent::Committed { task, error: Some(format!("cannot write output {error}")) });
+        }
+        self.record_delivery_error(error);
+    }
+
+    /// Records why a task's result cannot be written. Only the first error is retained.
+    pub(super) fn record_delivery_error(&mut self, error: io::Error) {
+        let first_error =
+            if self.sink.can_deliver_later { &mut self.delivery_error } else { &mut self.report.task_write_error };
+        first_error.get_or_insert(error);
+    }
+
+    /// Stops the batch because of a local write error.
+    pub(super) fn fail(&mut self, error: io::Error) {
+        self.journal.report_storage_failure(&error);
+        self.report.write_error = Some(error);
+    }
+
+    /// Updates the progress display, and prints new output of running tasks.
+    pub(super) fn refresh(&mut self) {
+        self.observer.on_refresh(&self.manager);
+        self.sink.poll();
+    }
+
+    /// Returns true if no effect is waiting for the journal, and no task is being committed or reopened.
+    pub(super) fn is_idle(&self) -> bool {
+        self.gate.is_empty() && !self.manager.is_committing() && !self.manager.is_reopening()
+    }
+
+    /// Cancels all unfinished tasks without journaling the cancellation, so that the batch can be resumed. Returns the
+    /// effects that report the cancellation.
+    pub(super) fn abandon(&mut self) -> Vec<ManagerEffect> {
+        let mut effects = Vec::new();
+        self.manager.handle(self.clock.now(), ManagerEvent::Abandon, &mut effects);
+        effects.retain(|effect| {
+            matches!(effect, ManagerEffect::Deliver(_) | ManagerEffect::Report(_) | ManagerEffect::Finished(_))
+        });
+        effects
+    }
+
+    /// Waits until the sinks have written all results or a signal arrives. Returns true if a second signal ended the
+    /// wait.
+    pub(super) async fn finish_sinks(&mut self, shutdown: &mut ShutdownReceiver) -> bool {
+        if self.report.write_error.is_some() {
+            return false;
+        }
+        let finish_reason = self.report.completion.map(|completion| completion.reason);
+        let is_interrupted = self.report.shutdown_reason.is_some()
+            || !matches!(finish_reason, Some(FinishReason::Done | FinishReason::Halted(_)));
+        let is_resumable =
+            self.delivery_error.is_some() || (is_interrupted && self.report.disposition != BatchDisposition::Cancelled);
+        self.sink.enqueue(SinkCommand::Finish(FinishOptions {
+            is_complete: finish_reason == Some(FinishReason::Done),
+            is_resumable,
+        }));
+        self.sink.flush();
+        let mut refreshes = interval(REFRESH_INTERVAL);
+        loop {
+            tokio::select! {
+                event = self.sink.next_event() => match event {
+                    SinkEvent::Committed { .. } | SinkEvent::Reopened(_) | SinkEvent::BacklogChanged | SinkEvent::Stalled(_) => {}
+                    SinkEvent::Exited(Ok(reports)) => {
+                        self.report.sink_reports = Some(reports);
+                        return false;
+                    }
+                    SinkEvent::Exited(Err(error)) => {
+                        self.fail(error);
+                        return false;
+                    }
+                },
+                _ = refreshes.tick() => self.observer.on_refresh(&self.manager),
+                reason = shutdown.next() => return self.report.shutdown_reason.replace(reason).is_some() && reason != ShutdownReason::Hangup,
+            }
+        }
+    }
+
+    /// Stops the sinks. Any results that they have not delivered are deferred until the batch is resumed.
+    pub(super) async fn stop_sinks(&mut self) {
+        self.report.is_output_partial = !self.sink.stop_printing().await;
+        self.report.write_error = self.report.write_error.take().or(self.delivery_error.take());
+    }
+
+    /// Closes the sinks without finishing their outputs, because the batch continues on its hosts.
+    pub(super) async fn detach(mut self) -> RunReport {
+        self.report.disposition = BatchDisposition::Detached;
+        self.sink.close().await;
+        self.journal.flush();
+        self.report
+    }
+}

@@ -1,0 +1,148 @@
+//! Tracks the files that a worker may request. A worker has access only to the inputs of its own tasks.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use titan_collections::{SortedMap, SortedSet};
+use titan_project::files::InputError;
+use titan_project::files::contents::{BlobSource, InputListing};
+use titan_proto::files::{BlobId, ContentSource, FileEntry, FileEntryKind, FileSetId, MAX_BLOB_CHUNK_BYTES};
+use titan_proto::id::AttemptId;
+use titan_proto::message::ToAgent;
+use titan_store::system::{System, run_blocking};
+use tokio::sync::oneshot;
+
+/// Size at which a listing is split into another message. It is far below the message size limit.
+const TARGET_MESSAGE_BYTES: usize = 256 << 10;
+/// Upper bound on the encoded size of a file entry, excluding its paths.
+const ENTRY_OVERHEAD_BYTES: usize = 128;
+/// Maximum number of outstanding chunk requests. A working agent stays well below this limit.
+const MAX_PENDING_REQUESTS: usize = 1_024;
+
+/// The contents of a file chunk, or the error from reading it.
+pub(super) type ChunkResult = Result<Vec<u8>, OfferError>;
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum OfferError {
+    #[error("the agent requested too much file data at once")]
+    ExcessiveRequests,
+    #[error("the file is no longer needed")]
+    Withdrawn,
+    #[error(transparent)]
+    Input(#[from] InputError),
+    #[error(transparent)]
+    ReadAborted(#[from] oneshot::error::RecvError),
+}
+
+/// The files that are offered to a worker, and its outstanding chunk requests.
+#[derive(Debug, Default)]
+pub(crate) struct OfferedFiles {
+    /// The file behind each offered blob, and the number of file sets that refer to the blob.
+    blobs: SortedMap<BlobId, (BlobSource, u32)>,
+    /// Per-job file sets that were already sent. Each is sent only once.
+    sent_job_sets: SortedSet<FileSetId>,
+    /// File sets that belong to a single attempt.
+    attempt_listings: SortedMap<AttemptId, Arc<InputListing>>,
+    requests: VecDeque<BlobChunkRequest>,
+    pending_read: Option<(u64, oneshot::Receiver<ChunkResult>)>,
+}
+
+#[derive(Debug)]
+struct BlobChunkRequest {
+    stream: u64,
+    blob: BlobId,
+    offset: u64,
+    bytes: u64,
+}
+
+impl OfferedFiles {
+    /// Offers a set of files for an attempt. Returns the messages that list the set, or no messages if the agent
+    /// already has the listing.
+    pub(crate) fn offer(&mut self, attempt: AttemptId, set: FileSetId, listing: Arc<InputListing>) -> Vec<ToAgent> {
+        if matches!(set, FileSetId::Job(_)) && !self.sent_job_sets.insert(set) {
+            return Vec::new();
+        }
+        for (blob, file) in &listing.sources {
+            self.blobs.entry(*blob).or_insert_with(|| (file.clone(), 0)).1 += 1;
+        }
+        let messages = listing_messages(set, &listing.entries);
+        if set == FileSetId::Attempt(attempt) {
+            self.attempt_listings.insert(attempt, listing);
+        }
+        messages
+    }
+
+    /// Withdraws the files of a finished attempt, except those that other attempts still need.
+    pub(crate) fn withdraw(&mut self, attempt: AttemptId) {
+        let Some(listing) = self.attempt_listings.remove(&attempt) else { return };
+        for (blob, _) in &listing.sources {
+            if let Some((_, ref_count)) = self.blobs.get_mut(blob) {
+                *ref_count -= 1;
+                if *ref_count == 0 {
+                    self.blobs.remove(blob);
+                }
+            }
+        }
+    }
+
+    /// Queues a request for a chunk. Fails if the chunk is too large or too many requests are outstanding.
+    pub(crate) fn queue_request(
+        &mut self,
+        stream: u64,
+        blob: BlobId,
+        offset: u64,
+        bytes: u64,
+    ) -> Result<(), OfferError> {
+        if self.requests.len() >= MAX_PENDING_REQUESTS || bytes > MAX_BLOB_CHUNK_BYTES {
+            return Err(OfferError::ExcessiveRequests);
+        }
+        self.requests.push_back(BlobChunkRequest { stream, blob, offset, bytes });
+        Ok(())
+    }
+
+    /// Reads the next requested chunk, and returns it with its stream ID. Starts a new read only if `has_send_capacity`
+    /// is true, and never returns if there is nothing to read.
+    ///
+    /// This method is cancel safe.
+    pub(crate) async fn next_chunk(&mut self, system: &dyn System, has_send_capacity: bool) -> (u64, ChunkResult) {
+        if self.pending_read.is_none()
+            && has_send_capacity
+            && let Some(BlobChunkRequest { stream, blob, offset, bytes }) = self.requests.pop_front()
+        {
+            let file = self.blobs.get(&blob).map(|(file, _)| file.clone());
+            let read = move || Ok(file.ok_or(OfferError::Withdrawn)?.read(blob, offset, bytes)?);
+            self.pending_read = Some((stream, run_blocking(system, read)));
+        }
+        let Some((stream, receiver)) = &mut self.pending_read else { return std::future::pending().await };
+        let stream = *stream;
+        let chunk = receiver.await.unwrap_or_else(|error| Err(error.into()));
+        self.pending_read = None;
+        (stream, chunk)
+    }
+}
+
+fn listing_messages(set: FileSetId, entries: &[FileEntry]) -> Vec<ToAgent> {
+    let mut messages = Vec::new();
+    let mut message_entries: Vec<FileEntry> = Vec::new();
+    let mut message_bytes = 0;
+    for entry in entries {
+        let extra_path_bytes = match &entry.kind {
+            FileEntryKind::Symlink { target } => target.len(),
+            FileEntryKind::File {
+                content: ContentSource::LocalFile(path) | ContentSource::LocalBlob { path, .. },
+                ..
+            } => path.len(),
+            _ => 0,
+        };
+        message_bytes += ENTRY_OVERHEAD_BYTES + entry.path.len() + extra_path_bytes;
+        message_entries.push(entry.clone());
+        if message_bytes >= TARGET_MESSAGE_BYTES {
+            messages.push(ToAgent::Files { set, entries: std::mem::take(&mut message_entries) });
+            message_bytes = 0;
+        }
+    }
+    if !message_entries.is_empty() {
+        messages.push(ToAgent::Files { set, entries: message_entries });
+    }
+    messages
+}

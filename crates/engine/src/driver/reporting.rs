@@ -1,0 +1,64 @@
+//! Passes notifications to the observer, and journals the timeline events from which reports are built.
+
+use std::fmt;
+
+use titan_manager::WorkerId;
+use titan_manager::journal::{JournalEntry, TimelineEvent};
+use titan_store::now_ms;
+use tokio::time::Instant;
+
+use super::BatchDriver;
+use super::notification::Notification;
+
+impl BatchDriver<'_> {
+    /// Reports a protocol message if the observer traces messages.
+    pub(super) fn trace_message(&mut self, worker: WorkerId, is_outgoing: bool, message: &impl fmt::Debug) {
+        if self.core.observer.traces_messages()
+            && let Some(host) = self.workers.get(&worker).map(|handle| handle.host)
+        {
+            let message = format!("{message:?}");
+            self.notify(&Notification::ProtocolMessage { host, is_outgoing, message });
+        }
+    }
+
+    pub(super) fn notify(&mut self, notification: &Notification) {
+        tracing::debug!(?notification);
+        let events = self.timeline.on_notification(Instant::now(), notification);
+        self.record_timeline_events(events);
+        self.core.observer.on_notification(notification);
+    }
+
+    pub(super) fn update_timeline(&mut self) {
+        if self.timeline.poll_sample_timer(Instant::now()) {
+            let manager = &self.core.manager;
+            let mut wait_reasons = manager.wait_reasons();
+            wait_reasons.extend(
+                manager.lease_wait().map(|_| "tasks are waiting for an unresponsive host's lease to expire".to_owned()),
+            );
+            let events = self.timeline.sample(&manager.counts(), wait_reasons);
+            self.notify_traffic();
+            self.record_timeline_events(events);
+        }
+    }
+
+    pub(super) fn close_timeline(&mut self) {
+        let events = self.timeline.close();
+        self.notify_traffic();
+        self.record_timeline_events(events);
+        self.core.journal.flush();
+    }
+
+    fn notify_traffic(&mut self) {
+        self.timeline
+            .take_traffic_notifications()
+            .iter()
+            .for_each(|notification| self.core.observer.on_notification(notification));
+    }
+
+    pub(super) fn record_timeline_events(&mut self, events: Vec<TimelineEvent>) {
+        if !events.is_empty() {
+            let at_ms = now_ms();
+            self.core.journal.append(events.into_iter().map(|event| JournalEntry::Timeline { event, at_ms }), None);
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! The report that the driver returns at the end of a run.
+
+use std::io;
+use std::path::PathBuf;
+
+use kernels::SinkReport;
+use titan_manager::BatchCompletion;
+use titan_project::files::OutputReport;
+use titan_store::shutdown::ShutdownReason;
+
+/// The state of a batch after a run, independent of the outcomes of its tasks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BatchDisposition {
+    /// The batch is on the local machine, and can be resumed unless it has finished.
+    Local,
+    /// The batch was cancelled permanently.
+    Cancelled,
+    /// The batch continues on its hosts, because it was detached or its download was interrupted.
+    Detached,
+    /// A download found that no host has the batch anymore.
+    Lost,
+}
+
+/// Describes how and why a run ended. [`BatchOutcome`](crate::outcome::BatchOutcome) classifies the report.
+#[derive(Debug)]
+pub struct RunReport {
+    /// The manager's final result, or `None` if the batch did not finish.
+    pub completion: Option<BatchCompletion>,
+    /// When a downloaded batch finished on its hosts, in milliseconds since the Unix epoch.
+    pub finished_at_ms: Option<u64>,
+    /// The signal or internal event that stopped the batch.
+    pub shutdown_reason: Option<ShutdownReason>,
+    pub disposition: BatchDisposition,
+    /// A local write error that stopped the batch, or that deferred a result until the batch is resumed.
+    pub write_error: Option<io::Error>,
+    /// A local write error that failed a task.
+    pub task_write_error: Option<io::Error>,
+    /// Whether printing stopped partway through a task's output. A resume prints the rest.
+    pub is_output_partial: bool,
+    /// The reports of the sinks, or `None` if the sinks did not finish.
+    pub sink_reports: Option<Vec<SinkReport>>,
+    /// The error that prevented more tasks from being created.
+    pub feed_error: Option<String>,
+    /// Whether a job could still have received more tasks, so that the total is unknown.
+    pub has_open_jobs: bool,
+    /// Whether any host has reported that it retains files.
+    pub has_retained_files: bool,
+    /// IDs of the Slurm jobs and pods whose cancellation was not confirmed.
+    pub unreleased_allocations: Vec<String>,
+    pub output_report: OutputReport,
+    /// The output files that were committed if the batch succeeded, or the error from committing them.
+    pub output_files: io::Result<Vec<PathBuf>>,
+}
+
+impl RunReport {
+    /// Returns the local write error that stopped the batch or prevented its outputs from being committed.
+    pub(crate) fn local_error(&self) -> Option<&io::Error> {
+        self.write_error.as_ref().or(self.output_files.as_ref().err())
+    }
+
+    pub fn take_local_error(&mut self) -> Option<io::Error> {
+        self.write_error.take().or_else(|| {
+            self.output_files.is_err().then(|| std::mem::replace(&mut self.output_files, Ok(Vec::new())))?.err()
+        })
+    }
+
+    /// Returns true if the user or the embedding program has cancelled the batch, so that it cannot be resumed.
+    pub fn is_cancelled(&self) -> bool {
+        self.disposition == BatchDisposition::Cancelled || self.shutdown_reason == Some(ShutdownReason::Dropped)
+    }
+}
+
+impl Default for RunReport {
+    fn default() -> Self {
+        Self {
+            completion: None,
+            finished_at_ms: None,
+            shutdown_reason: None,
+            disposition: BatchDisposition::Local,
+            write_error: None,
+            task_write_error: None,
+            is_output_partial: false,
+            sink_reports: None,
+            feed_error: None,
+            has_open_jobs: false,
+            has_retained_files: false,
+            unreleased_allocations: Vec::new(),
+            output_report: OutputReport::default(),
+            output_files: Ok(Vec::new()),
+        }
+    }
+}

@@ -1,0 +1,265 @@
+//! The sink for an array of kernel runs. Each run has its own output, which is committed once all of the run's tasks
+//! have completed.
+
+use std::collections::VecDeque;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use kernels::{OutputKind, SinkReport};
+use titan_collections::{SortedMap, SortedSet};
+use titan_config::paths::{error_with_path, parent_dir, resolve_path};
+use titan_manager::journal::JournalEntry;
+use titan_manager::{TaskLifecycle, TaskOutcome};
+use titan_project::commit::Committer;
+use titan_project::files::TaskFiles;
+use titan_project::reuse::{ReuseCache, ReusedResult};
+use titan_proto::id::{JobId, TaskId};
+use titan_spec::batch::job::OutputTarget;
+use titan_store::journal::BatchJournal;
+use titan_store::spool::{Spool, SpoolReader};
+use titan_store::temp_files::TempFileRegistry;
+
+use super::command::SinkContext;
+use super::outputs::KernelOutputs;
+use super::{JobSink, ResultReporter};
+use crate::tasks::kernel_array::KernelArray;
+
+/// Assembles the output of each active run. A run produces no output unless all of its tasks complete.
+pub(crate) struct KernelArraySink {
+    array: Arc<KernelArray>,
+    job: JobId,
+    root: PathBuf,
+    batch_id: String,
+    temp_files: TempFileRegistry,
+    spool: Spool,
+    committer: Arc<Committer>,
+    active_runs: SortedMap<u32, KernelRunState>,
+    /// Tasks that have been passed to [`JobSink::commit`], but not yet to [`JobSink::on_task_finished`].
+    committed_tasks: SortedSet<u32>,
+    journal: BatchJournal,
+    /// The journal position and index of each reported run. The results of its tasks are removed once the journal is
+    /// durable up to that position.
+    pending_removals: VecDeque<(u64, u32)>,
+    reuse: ReuseCache,
+    /// Runs whose output has already been committed.
+    committed_runs: SortedSet<u32>,
+}
+
+struct KernelRunState {
+    /// `None` until the first task has completed, and after the run was committed or abandoned.
+    writer: Option<RunWriter>,
+    is_abandoned: bool,
+    /// Number of tasks whose result or failure has not been applied to the output yet.
+    unprocessed_tasks: u32,
+    /// Number of tasks that have not been passed to [`JobSink::on_task_finished`] yet.
+    unfinished_tasks: u32,
+}
+
+struct RunWriter {
+    sink: Box<dyn kernels::ResultSink>,
+    outputs: KernelOutputs,
+}
+
+impl KernelRunState {
+    /// Discards the output, because a task has failed or the output cannot be written.
+    fn abandon(&mut self) {
+        self.is_abandoned = true;
+        if let Some(writer) = self.writer.take() {
+            writer.outputs.discard();
+        }
+    }
+}
+
+impl KernelArraySink {
+    pub(crate) fn new(array: Arc<KernelArray>, job: JobId, context: &SinkContext<'_>) -> Self {
+        let group_size = array.group_size();
+        let committed_files = context.recovered.committed_files_of_job(job);
+        Self {
+            array,
+            job,
+            root: context.committer.project.root.clone(),
+            batch_id: context.directory.id().to_string(),
+            temp_files: context.directory.temp_files(),
+            spool: context.directory.spool(),
+            committer: Arc::clone(&context.committer),
+            active_runs: SortedMap::new(),
+            committed_tasks: SortedSet::new(),
+            journal: context.directory.journal().clone(),
+            pending_removals: VecDeque::new(),
+            reuse: context.reuse.clone(),
+            committed_runs: committed_files.map(|(task, _)| task.index / group_size).collect(),
+        }
+    }
+
+    fn open_writer(&self, run_index: u32) -> io::Result<RunWriter> {
+        let plan = self.array.plan(run_index).map_err(|error| io::Error::other(error.problem))?;
+        titan_config::paths::check_project_exists(&self.root)?;
+        let output = self.array.output_spec();
+        let path = self.array.output_path(run_index);
+        let target = match output.kind {
+            OutputKind::File | OutputKind::Video { .. } => {
+                std::fs::create_dir_all(parent_dir(&resolve_path(&self.root, &path)))
+                    .map_err(|error| error_with_path(&path, &error))?;
+                OutputTarget::for_kind(output.kind, path)
+            }
+            OutputKind::Directory => OutputTarget::Directory(path),
+        };
+        let targets = SortedMap::from([(output.name.to_owned(), target)]);
+        let outputs =
+            KernelOutputs::new(targets, self.root.clone(), self.batch_id.clone(), self.temp_files.clone(), None);
+        let sink = plan.create_sink(Box::new(outputs.clone()))?;
+        Ok(RunWriter { sink, outputs })
+    }
+
+    fn write_result(&self, run_index: u32, task_in_run: u32, run: &mut KernelRunState) -> io::Result<()> {
+        let writer = match &mut run.writer {
+            Some(writer) => writer,
+            slot => slot.insert(self.open_writer(run_index)?),
+        };
+        let results =
+            RunResultReader { reader: self.spool.reader(self.job), first_task: run_index * self.array.group_size() };
+        writer.sink.on_completed(task_in_run, &results)
+    }
+
+    fn take_run(&mut self, run_index: u32) -> KernelRunState {
+        let group_size = self.array.group_size();
+        let new_run = KernelRunState {
+            writer: None,
+            is_abandoned: false,
+            unprocessed_tasks: group_size,
+            unfinished_tasks: group_size,
+        };
+        self.active_runs.remove(&run_index).unwrap_or(new_run)
+    }
+
+    /// Adds the result of a completed task to its run.
+    fn add_result(&mut self, run_index: u32, task_in_run: u32, run: &mut KernelRunState) -> io::Result<()> {
+        let is_needed = !run.is_abandoned && !self.committed_runs.contains(&run_index);
+        let result = if is_needed { self.write_result(run_index, task_in_run, run) } else { Ok(()) };
+        if result.is_err() {
+            run.abandon();
+        }
+        result.and(self.mark_processed(run_index, run))
+    }
+
+    /// Counts a task as processed, and commits the run's output after the last one.
+    fn mark_processed(&mut self, run_index: u32, run: &mut KernelRunState) -> io::Result<()> {
+        run.unprocessed_tasks -= 1;
+        match run.writer.take_if(|_| run.unprocessed_tasks == 0) {
+            Some(writer) => self.commit_or_discard(run_index, writer).inspect_err(|_| run.abandon()),
+            None => Ok(()),
+        }
+    }
+
+    /// Records a run as reported once all of its tasks have finished, and schedules the removal of their results.
+    ///
+    /// The results of an abandoned run stay in the spool, because its failed tasks may be retried.
+    fn retire_run(&mut self, run_index: u32, run: &KernelRunState) {
+        if !run.is_abandoned {
+            let entries: Vec<JournalEntry> =
+                self.task_ids(run_index).map(|task| JournalEntry::TaskReported { task }).collect();
+            let position = self.journal.write(entries, None);
+            self.pending_removals.push_back((position, run_index));
+        }
+        let durable_position = self.journal.committed_position();
+        while let Some((_, run_index)) =
+            self.pending_removals.pop_front_if(|(position, _)| *position <= durable_position)
+        {
+            self.task_ids(run_index).for_each(|task| self.spool.remove(task));
+        }
+    }
+
+    /// Commits the output that an earlier batch has already produced for a task's run.
+    fn commit_reused(&mut self, task: TaskId, reused: &ReusedResult) -> io::Result<()> {
+        if self.committed_runs.insert(task.index / self.array.group_size()) {
+            self.committer
+                .publish_and_journal(task, &self.committer.commit_reused(task, reused, &TaskFiles::default())?);
+        }
+        Ok(())
+    }
+
+    fn task_ids(&self, run_index: u32) -> impl Iterator<Item = TaskId> + use<> {
+        let job = self.job;
+        let group_size = self.array.group_size();
+        (run_index * group_size..(run_index + 1) * group_size).map(move |index| TaskId { job, index })
+    }
+
+    fn commit_or_discard(&self, run_index: u32, writer: RunWriter) -> io::Result<()> {
+        let outputs = writer.outputs.clone();
+        let result = self.commit_run(run_index, writer);
+        if result.is_err() {
+            outputs.discard();
+        }
+        result
+    }
+
+    fn commit_run(&self, run_index: u32, RunWriter { sink, outputs }: RunWriter) -> io::Result<()> {
+        sink.finish()?;
+        let anchor_len =
+            self.array.declared_output(run_index).map_err(io::Error::other)?.local_path(b"").as_os_str().len() as u32;
+        let last_task = self.task_ids(run_index).last().expect("a run has at least one task");
+        self.committer.publish_and_journal(last_task, &self.committer.commit(last_task, outputs.finish(anchor_len)?)?);
+        Ok(())
+    }
+}
+
+impl JobSink for KernelArraySink {
+    /// Adds a task to its run. The last task commits the run's output.
+    fn commit(&mut self, task: TaskId) -> io::Result<Option<String>> {
+        let group_size = self.array.group_size();
+        let run_index = task.index / group_size;
+        let task_in_run = task.index % group_size;
+        let mut run = self.take_run(run_index);
+        let result = match self.reuse.take_result(task) {
+            Some(reused) => self.commit_reused(task, &reused).and(self.mark_processed(run_index, &mut run)),
+            None => self.add_result(run_index, task_in_run, &mut run),
+        };
+        self.committed_tasks.insert(task.index);
+        self.active_runs.insert(run_index, run);
+        result.map(|()| None)
+    }
+
+    fn on_task_finished(
+        &mut self,
+        outcome: TaskOutcome,
+        _at_ms: u64,
+        _reporter: &mut dyn ResultReporter,
+    ) -> io::Result<()> {
+        let group_size = self.array.group_size();
+        let run_index = outcome.task.index / group_size;
+        let task_in_run = outcome.task.index % group_size;
+        let mut run = self.take_run(run_index);
+        // A completed task was already added by `commit`, unless an earlier titan process committed it.
+        if !self.committed_tasks.remove(&outcome.task.index) {
+            if outcome.state == TaskLifecycle::Completed {
+                self.add_result(run_index, task_in_run, &mut run)?;
+            } else {
+                run.abandon();
+                self.mark_processed(run_index, &mut run)?;
+            }
+        }
+        run.unfinished_tasks -= 1;
+        match run.unfinished_tasks {
+            0 => self.retire_run(run_index, &run),
+            _ => drop(self.active_runs.insert(run_index, run)),
+        }
+        Ok(())
+    }
+
+    fn finish(&mut self, _is_complete: bool, _reporter: &mut dyn ResultReporter) -> io::Result<Option<SinkReport>> {
+        Ok(None)
+    }
+}
+
+/// Reads the results of one run, whose tasks are indexed from 0.
+struct RunResultReader {
+    reader: SpoolReader,
+    first_task: u32,
+}
+
+impl kernels::ResultReader for RunResultReader {
+    fn read_at(&self, task: u32, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        self.reader.read_at(self.first_task + task, offset, buffer)
+    }
+}

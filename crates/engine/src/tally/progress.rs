@@ -1,0 +1,160 @@
+//! Builds the progress snapshot of a running batch, which other processes read to show its status.
+
+use std::time::{Duration, Instant};
+
+use titan_collections::SortedMap;
+use titan_config::text::pluralize;
+use titan_config::units::human_duration;
+use titan_manager::{ControlState, HostId, LeaseWait, Manager, ReplicaView, TaskLifecycle};
+use titan_proto::id::TaskId;
+use titan_store::progress::{BatchProgress, FailureSummary, ServiceReplicaProgress, TaskProgress, WorkerProgress};
+
+use super::{BatchTally, HostStatus};
+
+const MAX_LISTED_RUNNING_TASKS: usize = 1_000;
+/// Maximum number of tasks that are listed for each failure group.
+const MAX_LISTED_FAILED_TASKS: usize = 10;
+/// Maximum number of idle hosts that are listed for each reason.
+const MAX_LISTED_HOSTS: usize = 5;
+const MAX_LISTED_FAILURE_GROUPS: usize = 100;
+
+/// Returns lower and upper bounds on the remaining time. The fewer tasks have completed, the wider the range.
+fn eta_range_seconds(estimate: Duration, completed_tasks: u64) -> [f64; 2] {
+    let uncertainty = (1.0 / (completed_tasks.max(1) as f64).sqrt()).min(0.5);
+    [estimate.as_secs_f64() * (1.0 - uncertainty), estimate.as_secs_f64() * (1.0 + 2.0 * uncertainty)]
+}
+
+/// Returns the state of every service replica.
+fn replica_progress(
+    tally: &BatchTally,
+    manager: &Manager,
+    label: impl Fn(TaskId) -> String,
+) -> Vec<ServiceReplicaProgress> {
+    let to_progress = |view: ReplicaView| ServiceReplicaProgress {
+        service: label(view.task).split(' ').next().unwrap_or_default().to_owned(),
+        replica: view.task.index + 1,
+        state: match (&view.endpoint, view.state) {
+            (Some(_), _) => "ready".to_owned(),
+            (None, TaskLifecycle::Running) => "starting".to_owned(),
+            (None, TaskLifecycle::Pending | TaskLifecycle::Scheduled) => "waiting".to_owned(),
+            (None, TaskLifecycle::Completed | TaskLifecycle::Cancelled) => "ended".to_owned(),
+            (None, TaskLifecycle::Failed) => "FAILED".to_owned(),
+        },
+        host: view.host.map(|host| tally.host_name(host).to_owned()),
+        address: view.endpoint.map(|endpoint| endpoint.to_string()),
+        restarts: view.restarts,
+        failure: view.failure,
+    };
+    manager.replicas().into_iter().map(to_progress).collect()
+}
+
+/// Explains which tasks wait for a lease to expire, for how long, and how to avoid that.
+fn describe_lease_wait(tally: &BatchTally, LeaseWait { hosts, task_count, remaining }: &LeaseWait) -> String {
+    let hosts: Vec<&str> = hosts.iter().map(|host| tally.host_name(*host)).collect();
+    format!(
+        "{} may still be running on {}: waiting until the host responds or its lease expires in {} (to rerun such tasks \
+         at once, start the batch with --idempotent; to wait less, lower --lease; if the host is dead, run \
+         'titan host down')",
+        pluralize(*task_count, "task"),
+        hosts.join(", "),
+        human_duration(Duration::from_secs(remaining.as_secs().max(1)))
+    )
+}
+
+/// Describes the processes that occupy the GPUs that tasks are waiting for.
+pub fn describe_gpu_wait(tally: &BatchTally, manager: &Manager) -> Option<String> {
+    let hosts: Vec<String> = manager
+        .hosts_with_occupied_gpus()
+        .iter()
+        .map(|(host, reason)| format!("on {}, {reason}", tally.host_name(*host)))
+        .collect();
+    (!hosts.is_empty()).then(|| format!("tasks are waiting for a free GPU: {}", hosts.join("; ")))
+}
+
+/// Describes the hosts that receive no tasks although tasks are waiting, with the reason.
+pub fn describe_idle_hosts(tally: &BatchTally, manager: &Manager) -> Vec<String> {
+    if manager.unmet_demand().0 == 0 || manager.blocked_reason().is_some() {
+        return Vec::new();
+    }
+    let quarantined = manager.workers().filter(|worker| worker.is_quarantined).map(|worker| worker.host);
+    let ControlState { drained_hosts, down_hosts, .. } = manager.controls();
+    let reasons = [
+        (drained_hosts.difference(down_hosts).copied().collect(), "drained (undo with 'titan host undrain')"),
+        (down_hosts.iter().copied().collect(), "declared dead (undo with 'titan host undrain')"),
+        (manager.throttled_hosts(), "overloaded or low on memory (--load, --memfree)"),
+        (quarantined.collect(), "quarantined (--quarantine)"),
+    ];
+    let describe_hosts = |(hosts, reason): &(Vec<HostId>, &str)| {
+        let names: Vec<&str> = hosts.iter().take(MAX_LISTED_HOSTS).map(|host| tally.host_name(*host)).collect();
+        let ellipsis = if hosts.len() > names.len() { ", …" } else { "" };
+        (!hosts.is_empty()).then(|| format!("no tasks start on {}{ellipsis}: {reason}", names.join(", ")))
+    };
+    reasons.iter().filter_map(describe_hosts).collect()
+}
+
+/// Returns a snapshot of the batch's current progress.
+pub fn batch_progress(tally: &BatchTally, manager: &Manager, label: impl Fn(TaskId) -> String) -> BatchProgress {
+    let counts = manager.counts();
+    let mut running: SortedMap<HostId, Vec<TaskProgress>> = SortedMap::new();
+    for (&(task, host), (attempt, started_at)) in tally.running.iter().take(MAX_LISTED_RUNNING_TASKS) {
+        running.entry(host).or_default().push(TaskProgress {
+            job: task.job.0,
+            task: task.index,
+            label: label(task),
+            attempt: attempt.to_string(),
+            elapsed_seconds: started_at.elapsed().as_secs_f64(),
+        });
+    }
+    let hosts = tally.hosts.iter().zip(0..).filter(|(host, _)| host.state != HostStatus::Removed);
+    let workers = hosts.map(|(host, host_index)| WorkerProgress {
+        host: host.name.clone(),
+        state: host.state_name().to_owned(),
+        completed: host.completed,
+        faults: host.faults,
+        traffic: host.traffic,
+        reason: host.last_error.as_ref().filter(|_| !host.is_available()).map(|(reason, _)| reason.clone()),
+        running: running.remove(&HostId(host_index)).unwrap_or_default(),
+    });
+    let workers = workers.collect();
+    let waiting_tasks = counts.total - counts.completed - counts.failed - counts.cancelled - counts.running;
+    let label = &label;
+    let failures = tally.failures.iter().take(MAX_LISTED_FAILURE_GROUPS).map(|group| FailureSummary {
+        reason: group.reason.clone(),
+        state: group.state_name().to_owned(),
+        count: group.tasks.len() as u64,
+        tasks: group.tasks.iter().take(MAX_LISTED_FAILED_TASKS).map(|task| label(*task)).collect(),
+    });
+    let lease_wait = manager.lease_wait().map(|wait| describe_lease_wait(tally, &wait));
+    let gpu_wait = describe_gpu_wait(tally, manager);
+    let blocked_reason = lease_wait
+        .clone()
+        .or_else(|| gpu_wait.clone().or_else(|| manager.blocked_reason()).filter(|_| counts.running == 0));
+    BatchProgress {
+        total: counts.total,
+        is_growing: counts.is_growing,
+        scheduled: counts.scheduled,
+        running: counts.running,
+        completed: counts.completed,
+        failed: counts.failed,
+        cancelled: counts.cancelled,
+        retries: tally.retries,
+        elapsed_seconds: (Instant::now() - tally.started_at).as_secs_f64(),
+        eta_seconds: tally
+            .estimate_remaining(waiting_tasks)
+            .filter(|_| !counts.is_growing && blocked_reason.is_none() && !manager.controls().is_paused)
+            .map(|estimate| eta_range_seconds(estimate, tally.completed)),
+        workers,
+        services: replica_progress(tally, manager, label),
+        logs: Vec::new(),
+        wait_reasons: lease_wait
+            .into_iter()
+            .chain(gpu_wait)
+            .chain(manager.wait_reasons())
+            .chain(describe_idle_hosts(tally, manager))
+            .collect(),
+        blocked_reason,
+        group: None,
+        failures: failures.collect(),
+        end: None,
+    }
+}

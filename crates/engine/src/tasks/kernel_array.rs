@@ -1,0 +1,198 @@
+//! The tasks of an array of kernel runs. Each run has its own options and its own output, and consists of one or more
+//! tasks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
+
+use kernels::mandelbrot::FORMAT_2;
+use kernels::{Kernel, KernelPlan, OutputKind, OutputSpec, PlanRequest};
+use titan_config::Error;
+use titan_config::templates::Template;
+use titan_config::toml_file::normalize_integer;
+use titan_project::files::TaskFiles;
+use titan_proto::files::BlobId;
+use titan_proto::message::{JobPayload, TaskPayload};
+use titan_spec::batch::job::OutputTarget;
+use titan_spec::batch::{Job, JobValues, RunSpec, TaskArray};
+use titan_spec::paths::{DeclaredOutput, PathError};
+
+use super::{JobTasks, TaskError, hash_identity};
+use crate::image_format;
+use crate::tasks::spec::timeout_ms;
+
+/// The name and default value of the option that splits a run into tasks. By default, each run, such as a video frame,
+/// is a single task.
+const DEFAULT_TILES_OPTION: (&str, &str) = ("tiles", "1x1");
+
+/// Maximum number of leading runs that are planned before the batch starts.
+const MAX_PLANNED_RUNS: u64 = 1_000;
+
+pub struct KernelArray {
+    name: String,
+    array: TaskArray,
+    kernel: &'static dyn Kernel,
+    options: Vec<(String, Template)>,
+    output_template: Template,
+    timeout_ms: u64,
+    /// Number of tasks in each run.
+    group_size: u32,
+    first_params: Vec<u8>,
+    task_memory_bytes: u64,
+}
+
+impl KernelArray {
+    /// Validates the job by planning its runs. For a large array, only the first runs and the last one are planned.
+    pub fn new(job: &Job) -> Result<Self, Error> {
+        let (RunSpec::KernelPerTask { kernel, options }, JobValues::Array(array)) = (&job.run, &job.values) else {
+            return Err(Error::usage(format!("job '{}' is not a kernel job", job.name)));
+        };
+        let mut runs = Self {
+            name: job.name.clone(),
+            array: array.clone(),
+            kernel: find_kernel(kernel)?,
+            options: options.clone(),
+            output_template: job.outputs.first().cloned().unwrap_or_default(),
+            timeout_ms: timeout_ms(job),
+            group_size: 1,
+            first_params: Vec::new(),
+            task_memory_bytes: 0,
+        };
+        let run_count = runs.array.count();
+        // Planning every run of a large array would be slow, so assume that the others are similar.
+        let sampled_runs =
+            (0..run_count.min(MAX_PLANNED_RUNS) as u32).chain(run_count.checked_sub(1).map(|last| last as u32));
+        for index in sampled_runs.collect::<BTreeSet<u32>>() {
+            let plan = runs.plan(index).map_err(|error| {
+                let number = u64::from(runs.array.position(index)) + 1;
+                Error { problem: format!("job '{}', run {number}: {}", runs.name, error.problem), ..error }
+            })?;
+            if index == 0 {
+                runs.group_size = plan.task_count();
+                runs.first_params = plan.params();
+            }
+            runs.task_memory_bytes = runs.task_memory_bytes.max(plan.task_memory_bytes());
+        }
+        runs.check_task_count()?;
+        Ok(runs)
+    }
+
+    fn check_task_count(&self) -> Result<(), Error> {
+        let run_count = self.array.count();
+        let group_size = u64::from(self.group_size);
+        let name = &self.name;
+        if run_count.saturating_mul(group_size) < u64::from(u32::MAX) {
+            return Ok(());
+        }
+        let message = format!("job '{name}' has too many tasks: {run_count} array values with {group_size} tasks each");
+        Err(Error::usage(message).with_hint("use fewer tiles, or split the job into several batches"))
+    }
+
+    /// Returns the total number of tasks in all runs.
+    pub fn task_count(&self) -> u32 {
+        self.array.count() as u32 * self.group_size
+    }
+
+    /// Returns the number of tasks in each run.
+    pub(crate) fn group_size(&self) -> u32 {
+        self.group_size
+    }
+
+    /// Returns the maximum memory that a task needs.
+    pub(crate) fn task_memory_bytes(&self) -> u64 {
+        self.task_memory_bytes
+    }
+
+    pub(crate) fn job_payload(&self) -> JobPayload {
+        JobPayload::Kernel {
+            name: self.kernel.name().to_owned(),
+            params: self.first_params.clone(),
+            timeout_ms: self.timeout_ms,
+        }
+    }
+
+    /// Returns the options of a run, as the user would type them.
+    pub fn options(&self, run_index: u32) -> BTreeMap<String, String> {
+        let values = self.array.values(run_index);
+        let number = u64::from(self.array.position(run_index)) + 1;
+        let expand = |option: &Template| {
+            normalize_integer(String::from_utf8_lossy(&option.expand_text(&values, number)).into_owned())
+        };
+        let mut options: BTreeMap<String, String> =
+            self.options.iter().map(|(name, option)| (name.clone(), expand(option))).collect();
+        if self.kernel.options().iter().any(|option| option.name == DEFAULT_TILES_OPTION.0) {
+            options.entry(DEFAULT_TILES_OPTION.0.to_owned()).or_insert_with(|| DEFAULT_TILES_OPTION.1.to_owned());
+        }
+        options
+    }
+
+    /// Returns the output that a run produces.
+    pub(crate) fn declared_output(&self, run_index: u32) -> Result<DeclaredOutput, PathError> {
+        let values = self.array.values(run_index);
+        let number = u64::from(self.array.position(run_index)) + 1;
+        DeclaredOutput::new(&self.output_template.expand_text(&values, number), false)
+    }
+
+    pub fn output_path(&self, run_index: u32) -> PathBuf {
+        self.declared_output(run_index).map(|output| output.local_path(&output.pattern.text)).unwrap_or_default()
+    }
+
+    /// Returns the kernel output that each run writes.
+    pub fn output_spec(&self) -> &'static OutputSpec {
+        self.kernel.outputs().iter().find(|output| output.default.is_some()).unwrap_or(&self.kernel.outputs()[0])
+    }
+
+    pub fn kernel_name(&self) -> &'static str {
+        self.kernel.name()
+    }
+
+    pub(crate) fn plan(&self, run_index: u32) -> Result<Box<dyn KernelPlan>, Error> {
+        let outputs = BTreeSet::from([self.output_spec().name.to_owned()]);
+        let mut options = self.options(run_index);
+        let path = self.output_path(run_index);
+        if let OutputTarget::Video(_) = OutputTarget::for_kind(self.output_spec().kind, path.clone()) {
+            options.insert(PlanRequest::ENCODED_OPTION.to_owned(), String::new());
+        }
+        let is_migrated = options.contains_key(FORMAT_2);
+        let plan = self.kernel.plan(&PlanRequest { options, outputs, slots: 1 }).map_err(invalid_options_error)?;
+        // Earlier releases accepted any file name, and their batches must stay resumable.
+        if !is_migrated && self.output_spec().kind == OutputKind::File {
+            image_format::check_output(&*plan, self.output_spec().name, &path)?;
+        }
+        if run_index > 0 && plan.task_count() != self.group_size {
+            let message =
+                format!("this run has {} tasks, but the first run has {}", plan.task_count(), self.group_size);
+            return Err(Error::usage(message).with_hint("use the same number of tasks for every run of a job"));
+        }
+        Ok(plan)
+    }
+}
+
+pub(super) fn find_kernel(name: &str) -> Result<&'static dyn Kernel, Error> {
+    kernels::find(name).ok_or_else(|| Error::usage(format!("unknown kernel '{name}'")))
+}
+
+/// Converts a kernel's option error into a usage error.
+pub(super) fn invalid_options_error(error: kernels::OptionError) -> Error {
+    Error { remedy: error.hint.clone(), ..Error::usage(error) }
+}
+
+impl JobTasks for KernelArray {
+    fn payload(&self, index: u32) -> TaskPayload {
+        // A run that cannot be planned never starts, because `files` returns the error.
+        let params = self.plan(index / self.group_size).map(|plan| plan.params()).unwrap_or_default();
+        TaskPayload::KernelRun { params, index: index % self.group_size }
+    }
+
+    fn identity(&self, index: u32) -> Option<BlobId> {
+        let plan = self.plan(index / self.group_size).ok()?;
+        let output_path = self.output_path(index / self.group_size);
+        let output_path = output_path.as_os_str().as_bytes();
+        let kernel = ("kernel", self.kernel.name(), kernels::VERSION);
+        Some(hash_identity(&(kernel, plan.params(), self.group_size, index % self.group_size, output_path)))
+    }
+
+    fn files(&self, index: u32) -> Result<TaskFiles, TaskError> {
+        self.plan(index / self.group_size).map(|_| TaskFiles::default()).map_err(TaskError::Plan)
+    }
+}

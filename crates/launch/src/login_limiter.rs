@@ -1,0 +1,35 @@
+//! Limits concurrent logins to each sshd or jump host. By default, sshd starts dropping connections at ten pending
+//! logins (`MaxStartups 10:30:100`).
+
+use std::hash::{BuildHasher, RandomState};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use titan_collections::SortedMap;
+use titan_platform::sync::lock;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// Scales `delay` by a random factor between 0.5 and 1.5, so that logins that were rejected together are not retried
+/// together.
+pub fn with_jitter(delay: Duration) -> Duration {
+    let random = RandomState::new().hash_one(0);
+    delay.mul_f64(0.5 + (random % 1_000) as f64 / 1_000.0)
+}
+
+/// Holds one semaphore for each sshd or jump host.
+#[derive(Debug, Default)]
+pub struct LoginLimiter {
+    semaphores: Mutex<SortedMap<String, Arc<Semaphore>>>,
+}
+
+/// Permission for one login. Dropping it lets the next login proceed.
+pub type LoginPermit = OwnedSemaphorePermit;
+
+impl LoginLimiter {
+    /// Waits until fewer than `max_logins` logins to `sshd` are in progress.
+    pub(crate) async fn acquire(&self, sshd: &str, max_logins: u32) -> LoginPermit {
+        let new_semaphore = || Arc::new(Semaphore::new(max_logins.max(1) as usize));
+        let semaphore = Arc::clone(lock(&self.semaphores).entry(sshd.to_owned()).or_insert_with(new_semaphore));
+        semaphore.acquire_owned().await.expect("the semaphore is never closed")
+    }
+}

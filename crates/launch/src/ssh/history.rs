@@ -1,0 +1,171 @@
+//! Remembers the outcome of logins to each ssh destination: a refusal, or a connection that the user has authenticated.
+//!
+//! This state is global, because one command may connect to a host in several phases, each with its own launchers. A
+//! later phase must not ask for the same password again. Nor may it repeat a refused login, because sshd
+//! (`PerSourcePenalties`) or fail2ban could lock the user out.
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use titan_collections::SortedMap;
+use titan_config::cluster::SshOptions;
+use titan_platform::sync::lock;
+use titan_store::create_private_dir_all;
+use titan_store::hash::sha256_hex;
+
+use super::keys;
+use super::master::SshMaster;
+use super::options::SshEndpoint;
+use crate::LaunchError;
+
+/// Exponential backoff after refused logins. By default, fail2ban allows four failures in ten minutes.
+const INITIAL_BACKOFF: Duration = Duration::from_secs(60);
+const BACKOFF_FACTOR: u32 = 4;
+const MAX_BACKOFF: Duration = Duration::from_secs(3_600);
+
+static DESTINATIONS: Mutex<SortedMap<String, DestinationState>> = Mutex::new(SortedMap::new());
+
+#[derive(Default)]
+struct DestinationState {
+    refusal: Option<(LoginRefusal, LoginBackoff)>,
+    authenticated_master: Option<Arc<SshMaster>>,
+}
+
+/// A login that failed because of the user's credentials or the host's key.
+#[derive(Debug, Clone)]
+pub(super) struct LoginRefusal {
+    pub(super) error: LaunchError,
+    /// Whether an interactive login could succeed.
+    pub(super) can_prompt: bool,
+    /// The keys in the ssh-agent at the time of the refusal.
+    pub(super) agent_keys: String,
+}
+
+/// The period after a refusal during which no login is attempted.
+#[derive(Debug, Clone, Copy)]
+struct LoginBackoff {
+    expires_at: Instant,
+    duration: Duration,
+}
+
+impl LoginBackoff {
+    fn after_refusal(previous: Option<Self>, now: Instant) -> Self {
+        let duration = match previous {
+            // Concurrent logins count as a single refusal.
+            Some(previous) if now < previous.expires_at => return previous,
+            Some(previous) => (previous.duration * BACKOFF_FACTOR).min(MAX_BACKOFF),
+            None => INITIAL_BACKOFF,
+        };
+        Self { expires_at: now + duration, duration }
+    }
+}
+
+/// A handle to the state of one destination, keyed by a hash of its ssh arguments.
+#[derive(Debug, Clone)]
+pub(super) struct LoginHistory(String);
+
+impl LoginHistory {
+    pub(super) fn for_destination(destination: &SshEndpoint, options: &SshOptions) -> Self {
+        Self(sha256_hex(destination.arguments(options).join(" ".as_ref()).as_encoded_bytes()))
+    }
+
+    fn with_state<T>(&self, f: impl FnOnce(&mut DestinationState) -> T) -> T {
+        f(lock(&DESTINATIONS).entry(self.0.clone()).or_default())
+    }
+
+    /// Returns the last refusal, unless its backoff has expired or the keys in the ssh-agent have changed.
+    pub(super) async fn recent_refusal(&self) -> Option<LoginRefusal> {
+        let (refusal, _) = self
+            .with_state(|state| state.refusal.clone())
+            .filter(|(_, backoff)| Instant::now() < backoff.expires_at)?;
+        let agent_keys = keys::list_agent_keys().await;
+        (agent_keys.is_empty() || agent_keys == refusal.agent_keys).then_some(refusal)
+    }
+
+    pub(super) fn record_refusal(&self, refusal: LoginRefusal) {
+        self.with_state(|state| {
+            let previous = state.refusal.take().map(|(_, backoff)| backoff);
+            state.refusal = Some((refusal, LoginBackoff::after_refusal(previous, Instant::now())));
+        });
+    }
+
+    pub(super) fn record_success(&self) {
+        self.with_state(|state| state.refusal = None);
+    }
+
+    /// Stores a connection that the user has authenticated, so that it stays open until this process exits.
+    pub(super) fn store_authenticated_master(&self, master: Arc<SshMaster>) {
+        self.with_state(|state| *state = DestinationState { refusal: None, authenticated_master: Some(master) });
+    }
+
+    /// Returns the connection that the user has authenticated, if it is still open.
+    pub(super) async fn authenticated_master(&self) -> Option<Arc<SshMaster>> {
+        let master = self.with_state(|state| state.authenticated_master.clone()).or_else(|| self.inherited_master())?;
+        master.is_open().await.then_some(master)
+    }
+
+    fn inherited_master(&self) -> Option<Arc<SshMaster>> {
+        let socket = std::env::var_os(self.socket_variable())?;
+        Some(Arc::new(SshMaster::inherited(socket.into())))
+    }
+
+    /// Returns the name of the environment variable that passes this destination's control socket to a child process.
+    fn socket_variable(&self) -> String {
+        format!("TITAN_SSH_SOCKET_{}", self.0)
+    }
+
+    /// Returns the pid of the user's ControlMaster that an earlier command fell back to after a refused login.
+    pub(super) fn required_master_pid(&self) -> Option<u32> {
+        fs::read_to_string(self.pid_file_path()?).ok()?.parse().ok()
+    }
+
+    /// Records the pid on disk, so that later commands skip the refused login while this ControlMaster is open. Errors
+    /// are ignored, because they only cost another login attempt.
+    pub(super) fn record_required_master(&self, pid: u32) {
+        if let Some(path) = self.pid_file_path() {
+            let _ =
+                path.parent().map_or(Ok(()), create_private_dir_all).and_then(|()| fs::write(&path, pid.to_string()));
+        }
+    }
+
+    fn pid_file_path(&self) -> Option<PathBuf> {
+        Some(titan_platform::directories::state()?.join("titan/control-masters").join(&self.0))
+    }
+}
+
+/// Lets a Titan child process, which cannot prompt, use the connections that the user has authenticated.
+pub fn share_logins(child: &mut Command) {
+    for (key, state) in lock(&DESTINATIONS).iter() {
+        child.envs(
+            state
+                .authenticated_master
+                .iter()
+                .map(|master| (LoginHistory(key.clone()).socket_variable(), master.socket())),
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backoff_grows_exponentially_up_to_limit() {
+        let start = Instant::now();
+        let backoffs = std::iter::successors(Some(LoginBackoff::after_refusal(None, start)), |backoff| {
+            Some(LoginBackoff::after_refusal(Some(*backoff), backoff.expires_at))
+        });
+        let minutes: Vec<u64> = backoffs.take(5).map(|backoff| (backoff.expires_at - start).as_secs() / 60).collect();
+        assert_eq!(minutes, [1, 5, 21, 81, 141]);
+    }
+
+    #[test]
+    fn concurrent_refusals_count_once() {
+        let now = Instant::now();
+        let first = LoginBackoff::after_refusal(None, now);
+        assert_eq!(LoginBackoff::after_refusal(Some(first), now + INITIAL_BACKOFF / 2).expires_at, first.expires_at);
+    }
+}

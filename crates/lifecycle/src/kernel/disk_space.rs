@@ -1,0 +1,56 @@
+//! Checks that there is enough disk space for a kernel's results before the batch starts.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use kernels::KernelPlan;
+use titan_collections::SortedMap;
+use titan_config::Error;
+use titan_config::paths::parent_dir;
+use titan_config::units::human_size;
+use titan_spec::batch::job::{KernelRun, OutputTarget};
+
+/// Checks that each file system has enough free space for the spool and the outputs that will be written to it.
+pub fn check(plan: &dyn KernelPlan, batch_dir: &Path, run: &KernelRun, working_dir: &Path) -> Result<(), Error> {
+    let spool_bytes: u64 = (0..plan.task_count()).map(|task| plan.result_bytes(task)).fold(0, u64::saturating_add);
+    let mut required_by_device: SortedMap<u64, (PathBuf, u64)> = SortedMap::new();
+    add_required_bytes(&mut required_by_device, batch_dir, spool_bytes);
+    for (name, bytes) in plan.output_bytes() {
+        match run.outputs.get(name).map(|target| (target, target.path().map(|path| working_dir.join(path)))) {
+            Some((OutputTarget::Directory(_), Some(path))) if path.is_dir() => {
+                add_required_bytes(&mut required_by_device, &path, bytes);
+            }
+            Some((_, Some(path))) => add_required_bytes(&mut required_by_device, parent_dir(&path), bytes),
+            Some((_, None)) | None => {}
+        }
+    }
+    for (dir, bytes) in required_by_device.values() {
+        // If the free space is unknown, a full disk is detected later by a failed write.
+        let Ok(filesystem) = rustix::fs::statvfs(dir) else { continue };
+        // Skip virtual file systems such as `/proc`, which have no blocks.
+        if filesystem.f_blocks == 0 {
+            continue;
+        }
+        let free_bytes = filesystem.f_bavail.saturating_mul(filesystem.f_frsize);
+        if free_bytes < *bytes {
+            let needed = human_size(*bytes);
+            let free = human_size(free_bytes);
+            let message = format!("not enough disk space in {}: {free} free, up to {needed} needed", dir.display());
+            let outputs: Vec<String> = run.outputs.keys().map(|name| format!("--{name}")).collect();
+            let hint = format!(
+                "{}, or write to another disk: XDG_STATE_HOME sets the location of intermediate results, and you can \
+                 redirect the final output with {}",
+                plan.smaller_batch_hint(),
+                outputs.join(" and "),
+            );
+            return Err(Error::local(message).with_hint(hint));
+        }
+    }
+    Ok(())
+}
+
+fn add_required_bytes(required_by_device: &mut SortedMap<u64, (PathBuf, u64)>, dir: &Path, bytes: u64) {
+    let Ok(metadata) = std::fs::metadata(dir) else { return };
+    let required = required_by_device.entry(metadata.dev()).or_insert_with(|| (dir.to_owned(), 0));
+    required.1 = required.1.saturating_add(bytes);
+}

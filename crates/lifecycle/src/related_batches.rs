@@ -1,0 +1,96 @@
+//! Finds other batches of the same batch file, to reuse their results and to warn about conflicting outputs.
+
+use titan_config::text::pluralize;
+use titan_project::reuse::ReuseCache;
+use titan_proto::id::BatchId;
+use titan_spec::batch::{Batch, BatchFileInfo, BatchKind};
+use titan_store::end_marker::BatchLifecycle;
+use titan_store::owner::BatchOwner;
+use titan_store::view::BatchOverview;
+use titan_store::{BatchStore, StoredBatch};
+
+use crate::frontend::Frontend;
+
+/// Returns the batches created from the same file as `batch`, newest first, each with the file info that it recorded.
+///
+/// Paths are compared after canonicalization, so `jobs.toml` matches `sub/../jobs.toml`.
+pub(crate) fn find<'a>(
+    batch: &'a Batch,
+    store: &BatchStore,
+    frontend: &'a dyn Frontend,
+) -> impl Iterator<Item = (StoredBatch, BatchFileInfo)> + use<'a> {
+    let candidates = if matches!(batch.kind, BatchKind::File(_)) { store.list() } else { Vec::new() };
+    candidates.into_iter().filter_map(move |other| {
+        let BatchKind::File(file) = &batch.kind else { return None };
+        other.header.as_ref().filter(|header| header.name == batch.name)?;
+        let file_info = other.batch_file_info(|body| frontend.legacy_batch_file_info(body))?;
+        let canonical_path = |file_info: &BatchFileInfo| file_info.path.canonicalize().ok();
+        let is_same_file = file_info.path == file.path
+            || canonical_path(&file_info).is_some_and(|path| canonical_path(file) == Some(path));
+        is_same_file.then_some((other, file_info))
+    })
+}
+
+fn is_idle(batch: &StoredBatch) -> bool {
+    BatchOwner::detect(&batch.path).process().is_none()
+}
+
+/// Returns the reusable results of earlier batches. The result is empty unless `batch` enables reuse.
+pub(crate) fn reusable_results(batch: &Batch, store: &BatchStore, frontend: &dyn Frontend) -> ReuseCache {
+    if !batch.settings.reuse_results {
+        return ReuseCache::default();
+    }
+    let idle_batches: Vec<StoredBatch> = find(batch, store, frontend).map(|(other, _)| other).filter(is_idle).collect();
+    ReuseCache::from_batches(idle_batches.iter(), &batch.root)
+}
+
+/// Suggests `--reuse` if the file was edited since its last batch, or if that batch did not complete.
+pub(crate) fn suggest_reuse(batch: &Batch, store: &BatchStore, frontend: &dyn Frontend) {
+    let BatchKind::File(file) = &batch.kind else { return };
+    let has_only_services = batch.jobs.iter().all(|job| job.service.is_some());
+    if batch.settings.reuse_results || batch.output.verbosity.is_quiet() || batch.output.json || has_only_services {
+        return;
+    }
+    let Some((newest, file_info)) = find(batch, store, frontend).find(|(other, _)| is_idle(other)) else { return };
+    let Some(overview) = BatchOverview::load(&newest).filter(|overview| overview.completed > 0) else { return };
+    if file_info.content_hash != file.content_hash || overview.state != BatchLifecycle::Completed {
+        let message = format!(
+            "an earlier run of {} completed {} (batch {}); use --reuse to skip unchanged tasks, or --fresh to run all \
+             tasks and hide this message",
+            file.display_path.display(),
+            pluralize(overview.completed, "task"),
+            newest.id
+        );
+        frontend.notice(batch, &message);
+    }
+}
+
+/// Warns about batches that write the same outputs as `batch`: those that are running, and those newer than
+/// `resumed_id`.
+pub(crate) fn warn_about_conflicts(
+    batch: &Batch,
+    store: &BatchStore,
+    resumed_id: Option<&BatchId>,
+    frontend: &dyn Frontend,
+) {
+    let BatchKind::File(file) = &batch.kind else { return };
+    if batch.output.verbosity.is_quiet() {
+        return;
+    }
+    let name = file.display_path.display();
+    let mut is_newer = resumed_id.is_some();
+    for (StoredBatch { id, path, .. }, _) in find(batch, store, frontend) {
+        if Some(&id) == resumed_id {
+            is_newer = false;
+        } else if let Some(holder) = BatchOwner::detect(&path).process() {
+            frontend.warn(&format!(
+                "{holder} is already running {name} as batch {id}; both batches write the same outputs"
+            ));
+        } else if is_newer {
+            frontend.warn(&format!(
+                "batch {id} is a newer run of {name}; the remaining tasks of the resumed batch will save their outputs \
+                 beside the newer ones"
+            ));
+        }
+    }
+}

@@ -1,0 +1,647 @@
+//! The state of a batch, rebuilt from its journal: the progress of each task, and the outcomes that remain to be
+//! reported.
+
+mod fingerprint;
+pub(crate) mod schedule;
+mod values;
+mod warnings;
+
+use titan_collections::{SortedMap, SortedSet};
+use titan_proto::files::BlobId;
+use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
+use titan_proto::message::ResultSummary;
+use titan_proto::time::Timestamp;
+
+use super::entry::{AddedHost, BootId, CommittedFile, JobName, JournalEntry, OutputNote, TimelineEvent, WasteReason};
+use crate::control::{ControlCommand, ControlState, ParameterValues};
+use crate::effect::{AcceptedResult, BatchCompletion, FinishReason, ManagerRecord, TaskOutcome};
+use crate::event::HostId;
+use crate::saved_state::SavedState;
+use crate::status::{TaskCounts, TaskLifecycle};
+pub use fingerprint::ValuesFingerprint;
+use schedule::{RecoveredHosts, RecoveredSchedule};
+use values::JobInputs;
+pub use warnings::RecordedWarnings;
+
+/// Exit codes from this value up indicate that a signal stopped Titan.
+const FIRST_SIGNAL_EXIT_CODE: u8 = 128;
+
+/// The state of a batch, according to its journal.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RecoveredState {
+    /// The epoch of the latest manager, or 0 if no manager has started.
+    pub epoch: Epoch,
+    /// Names of all hosts that the batch has ever had, indexed by host ID.
+    pub hosts: Vec<String>,
+    /// Display names of the jobs, indexed by job ID.
+    pub job_names: Vec<JobName>,
+    /// When the first manager started, in Unix milliseconds. For display only.
+    pub started_ms: u64,
+    /// The system boot during which the latest manager ran.
+    pub boot: BootId,
+    /// Whether the journal may be missing attempt assignments. They are not synced immediately, so a reboot can lose
+    /// them.
+    pub may_have_unlogged_starts: bool,
+    /// How the latest manager exited, or `None` if it has not recorded an exit.
+    pub exit: Option<ManagerExit>,
+    /// Whether the previous manager (the one before the latest) may have left agents running.
+    pub may_have_agents: bool,
+    /// Positions up to which results and entries of the replicated log have been downloaded.
+    pub download_positions: (u64, u64),
+    /// The latest serialized definition of each service that was updated.
+    pub updated_services: SortedMap<JobId, Vec<u8>>,
+    /// Whether the user has ever asked to cancel the batch.
+    pub is_cancel_requested: bool,
+    /// Whether any host has reported retaining files for `titan fetch`.
+    pub has_retained_files: bool,
+    /// The latest digest of each service's input files.
+    pub service_digests: SortedMap<JobId, BlobId>,
+    /// The cumulative effect of the user's control commands.
+    pub controls: ControlState,
+    /// The hosts that the user has added, in order.
+    pub added_hosts: Vec<AddedHost>,
+    /// Tasks that the user has retried. The result of the failed attempt may still be in the spool.
+    retried_tasks: SortedSet<TaskId>,
+    /// The failed attempts of the retried tasks.
+    pub retried_attempts: SortedSet<AttemptId>,
+    /// Failures that the user retried before they were reported. The next manager delivers any that remain.
+    pub superseded_failures: SortedMap<TaskId, TaskOutcome>,
+    /// When the user last started or resumed the batch, in Unix milliseconds.
+    pub resumed_ms: u64,
+    /// The warnings that hosts have sent.
+    pub warnings: RecordedWarnings,
+    /// The notes about the outputs of each task.
+    pub output_notes: SortedMap<TaskId, Vec<OutputNote>>,
+    /// Files that tasks had committed before they were rerun.
+    pub withdrawn_files: Vec<CommittedFile>,
+    host_counts: SortedMap<HostId, HostCounts>,
+    /// Number of attempts that failed through their task's fault or were lost while running.
+    wasted_attempts: u64,
+    /// Why the previous manager finished, or `None` if it crashed or handed the batch over.
+    pub(crate) previous_finish_reason: Option<FinishReason>,
+    pub(crate) schedule: RecoveredSchedule,
+    plan_hash: Option<BlobId>,
+    jobs: SortedMap<JobId, RecoveredJob>,
+    pub(crate) tasks: SortedMap<TaskId, RecoveredTask>,
+    /// Attempts that may still be running.
+    pub(crate) assigned_attempts: SortedMap<AttemptId, (TaskId, HostId)>,
+    /// Attempts that failed or were dropped. Their agents may report them again, and they must not be counted twice.
+    pub(crate) accounted_attempts: SortedSet<AttemptId>,
+    /// Values of tasks that have not been reported as COMPLETED.
+    values: SortedMap<TaskId, ParameterValues>,
+    job_inputs: SortedMap<JobId, JobInputs>,
+    committed_files: SortedMap<TaskId, Vec<CommittedFile>>,
+}
+
+/// Statistics of one host, across all managers.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct HostCounts {
+    /// Number of completed tasks.
+    pub completed: u64,
+    /// Number of attempts that failed through their task's fault.
+    pub failed_attempts: u64,
+    /// Number of failures that were attributed to the host.
+    pub faults: u64,
+}
+
+/// How a manager exited.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ManagerExit {
+    /// The reason for finishing, and the task counts.
+    pub completion: BatchCompletion,
+    /// Exit code of the `titan` process.
+    pub exit_code: u8,
+    /// Whether the batch has no work left to resume.
+    pub is_final: bool,
+    /// Time of the exit in Unix milliseconds. For display only.
+    pub at_ms: u64,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct RecoveredJob {
+    task_count: u32,
+    is_closed: bool,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct RecoveredTask {
+    pub(crate) state: RecoveredTaskState,
+    /// Number of attempts that failed through the task's fault.
+    pub(crate) failures: u32,
+    /// Number of attempts that were started.
+    pub(crate) attempt_count: u32,
+    /// Whether the entry that set `state` is known to have been synced, along with all data that it depends on.
+    is_synced: bool,
+}
+
+/// The state of a task, according to the journal.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) enum RecoveredTaskState {
+    #[default]
+    Unfinished,
+    /// An attempt succeeded, but its output files are not committed yet.
+    Committing(Box<AcceptedResult>),
+    /// The task has reached a final state.
+    Finished(Box<RecoveredOutcome>),
+    /// The task is COMPLETED and fully reported, so no details are retained.
+    Reported,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct RecoveredOutcome {
+    pub(crate) outcome: TaskOutcome,
+    /// The length and checksum of the result, if the task is COMPLETED.
+    pub(crate) summary: Option<ResultSummary>,
+    /// Whether the outcome has been fully reported. It is retained afterward for summaries.
+    pub(crate) is_reported: bool,
+    /// The result that was accepted before the task finished, if any.
+    accepted_result: Option<AcceptedResult>,
+}
+
+/// Task counts according to the journal. The SCHEDULED and RUNNING counts are always zero.
+pub type RecoveredCounts = TaskCounts;
+
+/// A result that must be present in the spool.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RecoveredResult {
+    /// The task that produced the result.
+    pub task: TaskId,
+    /// Length and checksum that the result must have.
+    pub summary: ResultSummary,
+    /// Whether the result's journal entry is known to have been synced. If not, the result was never reported.
+    pub is_synced: bool,
+    /// Whether a kernel produced the result instead of a process. Such a result may not have been synced, because it
+    /// can be recomputed.
+    pub is_computed: bool,
+}
+
+impl RecoveredState {
+    /// Rebuilds the state from entries, in order.
+    pub fn from_entries(entries: impl IntoIterator<Item = JournalEntry>) -> Self {
+        let mut state = Self::default();
+        entries.into_iter().for_each(|entry| state.add(entry, true));
+        state
+    }
+
+    /// Applies the next entry. `is_synced` is true if the entry is known to have been synced.
+    pub fn add(&mut self, entry: JournalEntry, is_synced: bool) {
+        match entry {
+            JournalEntry::ManagerStarted { epoch, boot, hosts, jobs, plan_hash, retries_failed, at_ms } => {
+                let is_first = self.epoch == Epoch::default();
+                if is_first {
+                    self.started_ms = at_ms;
+                }
+                if boot != BootId::Replicated {
+                    self.resumed_ms = at_ms;
+                    // The user may have fixed the hosts before resuming the batch.
+                    self.schedule.hosts = RecoveredHosts::default();
+                }
+                self.schedule.is_interrupted = false;
+                self.previous_finish_reason = self.exit.map(|exit| exit.completion.reason);
+                // A crash loses only the tail of a journal, so a journal that records the manager's exit is complete.
+                let is_journal_intact = is_first || boot == BootId::Replicated || self.exit.is_some();
+                self.may_have_unlogged_starts |= !is_journal_intact && (boot != self.boot || boot == BootId::Unknown);
+                let has_released_agents =
+                    self.exit.is_some_and(|exit| exit.completion.reason != FinishReason::NoWorkers);
+                // A manager replica may have reached a higher epoch than the one that a local manager starts with.
+                self.epoch = self.epoch.max(epoch);
+                self.boot = boot;
+                self.hosts = hosts;
+                self.job_names = jobs;
+                self.exit = None;
+                self.plan_hash.get_or_insert(plan_hash);
+                self.prepare_resume(retries_failed);
+                // An agent that was unreachable when the manager exited was never shut down, so its attempts may still
+                // be running.
+                let is_unfinished = |task| {
+                    self.tasks.get(task).is_none_or(|recovered| recovered.state == RecoveredTaskState::Unfinished)
+                };
+                let may_have_running_attempts = self.assigned_attempts.values().any(|(task, _)| is_unfinished(task));
+                self.may_have_agents = !is_first && (!has_released_agents || may_have_running_attempts);
+            }
+            JournalEntry::Manager { record, at_ms } => {
+                self.schedule.add(&record, Timestamp::from_millis(at_ms));
+                self.add_record(record, is_synced);
+            }
+            JournalEntry::ValuesRead { task, values } => self.add_read_values(task, values),
+            JournalEntry::Downloaded { results_position, entries_position } => {
+                self.download_positions = (results_position, entries_position);
+            }
+            JournalEntry::ServiceUpdated { job, service } => {
+                self.updated_services.insert(job, service);
+                self.schedule.start_update(job);
+            }
+            JournalEntry::HostAdded(host) => {
+                host.add_to(&mut self.hosts);
+                self.added_hosts.push(host);
+            }
+            JournalEntry::CancelRequested => self.is_cancel_requested = true,
+            JournalEntry::ServiceFiles { job, digest } => drop(self.service_digests.insert(job, digest)),
+            JournalEntry::Timeline { event: TimelineEvent::FilesRetained { .. }, .. } => self.has_retained_files = true,
+            JournalEntry::Timeline {
+                event: TimelineEvent::AttemptWasted { reason: WasteReason::Lost, .. }, ..
+            } => self.wasted_attempts += 1,
+            JournalEntry::Timeline { event, .. } => drop(self.warnings.insert(&event)),
+            JournalEntry::Output(note) => self.output_notes.entry(note.task).or_default().push(note),
+            JournalEntry::TaskIdentified { .. } | JournalEntry::MoreJobs(_) => {}
+            JournalEntry::Reopened { task } => self.reopen(task),
+            JournalEntry::FilesCommitted { task, files } => self.committed_files.entry(task).or_default().extend(files),
+            JournalEntry::TaskReported { task } => {
+                self.superseded_failures.remove(&task);
+                let recovered = self.task_mut(task);
+                match &mut recovered.state {
+                    RecoveredTaskState::Finished(finished) if finished.outcome.state == TaskLifecycle::Completed => {
+                        recovered.state = RecoveredTaskState::Reported;
+                        self.values.remove(&task);
+                    }
+                    // A failure is retained, because the task may be retried and is listed in summaries.
+                    RecoveredTaskState::Finished(finished) if finished.outcome.state == TaskLifecycle::Failed => {
+                        finished.is_reported = true;
+                    }
+                    _ => {}
+                }
+            }
+            JournalEntry::ManagerExited { completion, exit_code, is_final, at_ms } => {
+                self.exit = Some(ManagerExit { completion, exit_code, is_final, at_ms });
+                if is_final {
+                    self.schedule.restart();
+                }
+                if completion.reason == FinishReason::Done && !is_final && exit_code < FIRST_SIGNAL_EXIT_CODE {
+                    // Reading the input values failed. Older versions of Titan closed the job even in that case.
+                    let jobs_with_inputs = self.jobs.iter_mut().filter(|(job, _)| self.job_inputs.contains_key(job));
+                    jobs_with_inputs.for_each(|(_, job)| job.is_closed = false);
+                }
+            }
+        }
+    }
+
+    fn add_record(&mut self, record: ManagerRecord, is_synced: bool) {
+        if let Some(attempt) = record.finished_attempt() {
+            self.assigned_attempts.remove(&attempt);
+        }
+        match record {
+            ManagerRecord::JobGrown { job, task_count } => {
+                self.job_mut(job).task_count = self.job_mut(job).task_count.max(task_count);
+            }
+            ManagerRecord::JobClosed { job } => self.job_mut(job).is_closed = true,
+            ManagerRecord::AttemptAssigned { task, attempt, host } => {
+                self.assigned_attempts.insert(attempt, (task, host));
+            }
+            ManagerRecord::Saved(SavedState::Retries { task, state }) => {
+                let task = self.task_mut(task);
+                task.attempt_count = state.finished_attempts;
+                task.failures = state.failures;
+            }
+            ManagerRecord::Saved(_) => {}
+            ManagerRecord::HostFault { host } => self.host_counts.entry(host).or_default().faults += 1,
+            ManagerRecord::Control { request, control } => {
+                self.controls.apply(request, &control);
+                match control {
+                    ControlCommand::Retry(tasks) => tasks.into_iter().for_each(|task| self.retry(task)),
+                    ControlCommand::DeclareDead(hosts) => {
+                        self.assigned_attempts.retain(|_, (_, host)| !hosts.contains(host));
+                    }
+                    _ => {}
+                }
+            }
+            ManagerRecord::ValuesAppended { request, first_task, values } => {
+                self.add_appended_values(request, first_task, values);
+            }
+            ManagerRecord::AttemptDropped { attempt } => drop(self.accounted_attempts.insert(attempt)),
+            ManagerRecord::ResultAccepted(result) => {
+                self.withdraw_files(result.task);
+                self.superseded_failures.remove(&result.task);
+                let task = self.task_mut(result.task);
+                task.attempt_count += 1;
+                task.state = RecoveredTaskState::Committing(Box::new(result));
+                task.is_synced = is_synced;
+            }
+            ManagerRecord::AttemptFailed { task, attempt, host, is_task_fault, .. } => {
+                self.host_counts.entry(host).or_default().failed_attempts += u64::from(is_task_fault);
+                self.wasted_attempts += u64::from(is_task_fault);
+                self.accounted_attempts.insert(attempt);
+                let task = self.task_mut(task);
+                task.failures += u32::from(is_task_fault);
+                task.attempt_count += u32::from(is_task_fault);
+            }
+            ManagerRecord::TaskFinished { outcome, summary } => {
+                if let (TaskLifecycle::Completed, Some(host)) = (outcome.state, outcome.host) {
+                    self.host_counts.entry(host).or_default().completed += 1;
+                }
+                if outcome.state != TaskLifecycle::Cancelled {
+                    self.superseded_failures.remove(&outcome.task);
+                }
+                let task = self.task_mut(outcome.task);
+                let result =
+                    if let RecoveredTaskState::Committing(result) = &task.state { Some(**result) } else { None };
+                task.attempt_count = outcome.attempt_count;
+                task.is_synced = is_synced;
+                task.state = RecoveredTaskState::Finished(Box::new(RecoveredOutcome {
+                    outcome,
+                    summary,
+                    is_reported: false,
+                    accepted_result: result,
+                }));
+            }
+        }
+    }
+
+    fn retry(&mut self, task: TaskId) {
+        if let RecoveredTaskState::Finished(finished) = &self.task_mut(task).state
+            && finished.outcome.state == TaskLifecycle::Failed
+        {
+            let attempt = finished.outcome.attempt;
+            self.retried_attempts.extend(attempt);
+            self.superseded_failures.extend(self.tasks[&task].unreported_failure());
+            self.reopen(task);
+            self.task_mut(task).failures = 0;
+            self.retried_tasks.insert(task);
+        }
+    }
+
+    /// Returns the hash of the batch's task definitions, or `None` if no manager has started.
+    pub fn plan_hash(&self) -> Option<BlobId> {
+        self.plan_hash
+    }
+
+    /// Prepares the state for the next manager by reopening CANCELLED tasks, and also FAILED tasks if `retries_failed`
+    /// is set. Returns the tasks that will run again.
+    pub fn prepare_resume(&mut self, retries_failed: bool) -> Vec<TaskId> {
+        if retries_failed {
+            self.superseded_failures.extend(self.tasks.values().filter_map(RecoveredTask::unreported_failure));
+            self.controls.cancelled_tasks.clear();
+            self.schedule.restart();
+        }
+        let reopen_task = |(task, recovered): (&TaskId, &mut RecoveredTask)| {
+            let is_retried = recovered.state == RecoveredTaskState::Unfinished && self.retried_tasks.contains(task);
+            (recovered.reopen(retries_failed) || is_retried).then_some(*task)
+        };
+        self.tasks.iter_mut().filter_map(reopen_task).collect()
+    }
+
+    /// Returns true if the journal records no manager, job or values.
+    pub fn is_empty(&self) -> bool {
+        self.epoch == Epoch::default() && self.jobs.is_empty() && self.values.is_empty()
+    }
+
+    /// Returns the number of tasks in a job.
+    pub fn task_count(&self, job: JobId) -> u32 {
+        self.jobs.get(&job).map_or(0, |job| job.task_count)
+    }
+
+    /// Returns true if a job's number of tasks is final.
+    pub fn is_closed(&self, job: JobId) -> bool {
+        self.jobs.get(&job).is_some_and(|job| job.is_closed)
+    }
+
+    /// Returns the attempts that may still be running.
+    pub fn unfinished_attempts(&self) -> impl Iterator<Item = (AttemptId, TaskId)> {
+        self.assigned_attempts
+            .iter()
+            .map(|(attempt, (task, _))| (*attempt, *task))
+            .filter(|(_, task)| !self.has_finished(*task))
+    }
+
+    /// Returns true if the latest manager was killed while it had attempts on this host.
+    pub fn has_orphans_on(&self, name: &str) -> bool {
+        let is_on_host =
+            |attempt| self.hosts.get(self.assigned_attempts[&attempt].1.0 as usize).is_some_and(|host| host == name);
+        self.exit.is_none() && self.unfinished_attempts().any(|(attempt, _)| is_on_host(attempt))
+    }
+
+    /// Returns true if a task has reached a final state.
+    pub fn has_finished(&self, task: TaskId) -> bool {
+        self.tasks.get(&task).is_some_and(|recovered| {
+            matches!(recovered.state, RecoveredTaskState::Finished(_) | RecoveredTaskState::Reported)
+        })
+    }
+
+    /// Returns true if a task's outcome has been fully reported.
+    pub fn is_reported(&self, task: TaskId) -> bool {
+        self.tasks.get(&task).is_some_and(RecoveredTask::is_reported)
+    }
+
+    /// Returns the finished tasks that have not been fully reported.
+    pub fn unreported_tasks(&self) -> impl Iterator<Item = TaskId> {
+        let is_unreported = |task: &RecoveredTask| matches!(&task.state, RecoveredTaskState::Finished(finished) if !finished.is_reported);
+        self.tasks.iter().filter(move |(_, recovered)| is_unreported(recovered)).map(|(task, _)| *task)
+    }
+
+    /// Returns the outcomes of the COMPLETED and FAILED tasks that have not been reported.
+    pub fn unreported_outcomes(&self) -> impl Iterator<Item = &TaskOutcome> {
+        self.tasks.values().filter_map(|task| match &task.state {
+            RecoveredTaskState::Finished(finished)
+                if !finished.is_reported && finished.outcome.state != TaskLifecycle::Cancelled =>
+            {
+                Some(&finished.outcome)
+            }
+            _ => None,
+        })
+    }
+
+    /// Returns the COMPLETED tasks whose results have not been delivered.
+    pub fn unreported_completions(&self) -> impl Iterator<Item = TaskId> {
+        let is_completed = |task: &RecoveredTask| matches!(&task.state, RecoveredTaskState::Finished(finished) if finished.outcome.state == TaskLifecycle::Completed);
+        self.tasks.iter().filter(move |(_, recovered)| is_completed(recovered)).map(|(task, _)| *task)
+    }
+
+    /// Returns the outcomes of the FAILED tasks that have been reported.
+    pub fn reported_failures(&self) -> impl Iterator<Item = &TaskOutcome> {
+        self.tasks.values().filter_map(|task| match &task.state {
+            RecoveredTaskState::Finished(finished) if finished.is_reported => Some(&finished.outcome),
+            _ => None,
+        })
+    }
+
+    /// Returns the indexes of a job's fully reported tasks.
+    pub fn reported_indexes(&self, job: JobId) -> SortedSet<u32> {
+        let job_tasks = self.tasks.range(TaskId { job, index: 0 }..=TaskId { job, index: u32::MAX });
+        job_tasks.filter(|(_, task)| task.is_reported()).map(|(task, _)| task.index).collect()
+    }
+
+    /// Returns the committed files, grouped by task.
+    pub fn committed_files(&self) -> impl Iterator<Item = (TaskId, &[CommittedFile])> {
+        self.committed_files.iter().map(|(task, files)| (*task, &files[..]))
+    }
+
+    /// Returns the committed files of one job, grouped by task.
+    pub fn committed_files_of_job(&self, job: JobId) -> impl Iterator<Item = (TaskId, &[CommittedFile])> {
+        let job_tasks = self.committed_files.range(TaskId { job, index: 0 }..=TaskId { job, index: u32::MAX });
+        job_tasks.map(|(task, files)| (*task, &files[..]))
+    }
+
+    /// Returns the total number of tasks and the number in each final state.
+    pub fn counts(&self) -> TaskCounts {
+        let mut counts = TaskCounts {
+            total: self.jobs.values().map(|job| u64::from(job.task_count)).sum(),
+            is_growing: self.jobs.values().any(|job| !job.is_closed),
+            ..TaskCounts::default()
+        };
+        for task in self.tasks.values() {
+            match &task.state {
+                RecoveredTaskState::Unfinished | RecoveredTaskState::Committing(_) => {}
+                RecoveredTaskState::Reported => counts.completed += 1,
+                RecoveredTaskState::Finished(finished) => match finished.outcome.state {
+                    TaskLifecycle::Completed => counts.completed += 1,
+                    TaskLifecycle::Failed => counts.failed += 1,
+                    _ => counts.cancelled += 1,
+                },
+            }
+        }
+        if self.exit.is_some() {
+            // Tasks that were cancelled before they started have no entry of their own.
+            counts.cancelled = counts.total.saturating_sub(counts.completed + counts.failed);
+        }
+        counts
+    }
+
+    /// Returns the statistics of one host.
+    pub fn host_counts(&self, host: HostId) -> HostCounts {
+        self.host_counts.get(&host).copied().unwrap_or_default()
+    }
+
+    /// Returns the results that must be in the spool for the batch to be resumed.
+    pub fn required_results(&self) -> Vec<RecoveredResult> {
+        let required_result = |(task, recovered): (&TaskId, &RecoveredTask)| {
+            let (summary, is_computed) = match &recovered.state {
+                RecoveredTaskState::Committing(result) => (Some(result.summary), false),
+                RecoveredTaskState::Finished(finished) if !finished.is_reported => {
+                    let process =
+                        finished.outcome.process.or(finished.accepted_result.and_then(|result| result.process));
+                    (finished.summary.or(finished.accepted_result.map(|result| result.summary)), process.is_none())
+                }
+                RecoveredTaskState::Finished(_) | RecoveredTaskState::Unfinished | RecoveredTaskState::Reported => {
+                    (None, false)
+                }
+            };
+            let summary = summary.filter(|summary| summary.bytes > 0);
+            summary.map(|summary| RecoveredResult { task: *task, summary, is_synced: recovered.is_synced, is_computed })
+        };
+        self.tasks.iter().filter_map(required_result).collect()
+    }
+
+    /// Returns the tasks whose result may still be needed, each with the attempt that produced it.
+    pub fn result_attempts(&self) -> impl Iterator<Item = (TaskId, AttemptId)> {
+        self.tasks.iter().filter_map(|(task, recovered)| {
+            let attempt = match &recovered.state {
+                RecoveredTaskState::Committing(result) => Some(result.attempt),
+                RecoveredTaskState::Finished(finished) => {
+                    finished.accepted_result.map(|result| result.attempt).or(finished.outcome.attempt)
+                }
+                RecoveredTaskState::Unfinished | RecoveredTaskState::Reported => None,
+            };
+            Some((*task, attempt?))
+        })
+    }
+
+    /// Returns the tasks whose results were being reused from another batch when Titan exited, before their files were
+    /// journaled.
+    pub fn partially_reused_tasks(&self) -> Vec<TaskId> {
+        let is_reused = |result: &AcceptedResult| result.process.is_none() && result.summary.compute_us == 0;
+        let is_partially_reused = |recovered: &RecoveredTask| matches!(&recovered.state, RecoveredTaskState::Committing(result) if is_reused(result));
+        self.tasks.iter().filter(|(_, recovered)| is_partially_reused(recovered)).map(|(task, _)| *task).collect()
+    }
+
+    /// Marks a task as unfinished, so that it runs again.
+    pub fn reopen(&mut self, task: TaskId) {
+        self.task_mut(task).state = RecoveredTaskState::Unfinished;
+        self.withdraw_files(task);
+        self.schedule.reopen_services();
+    }
+
+    fn withdraw_files(&mut self, task: TaskId) {
+        self.withdrawn_files.extend(self.committed_files.remove(&task).unwrap_or_default());
+        self.output_notes.remove(&task);
+    }
+
+    /// Returns the state in which a task has finished running. Its output files may not be committed yet.
+    pub fn final_state(&self, task: TaskId) -> Option<TaskLifecycle> {
+        match &self.tasks.get(&task)?.state {
+            RecoveredTaskState::Unfinished => None,
+            RecoveredTaskState::Committing(_) | RecoveredTaskState::Reported => Some(TaskLifecycle::Completed),
+            RecoveredTaskState::Finished(finished) => Some(finished.outcome.state),
+        }
+    }
+
+    /// Returns true if the latest manager stopped its tasks, even if it could not journal its exit.
+    pub fn was_stopped(&self) -> bool {
+        self.exit.is_some() || self.schedule.is_interrupted
+    }
+
+    /// Returns true if a service was shut down and no task can need it again.
+    pub fn is_shut_down(&self, service: JobId) -> bool {
+        self.is_cancel_requested
+            || self.schedule.services.get(&service).is_some_and(|recovered| recovered.was_retired.is_some())
+    }
+
+    /// Returns the number of attempts that were repeated after a failure of their task or their host.
+    pub fn retry_count(&self) -> u64 {
+        let has_failed = |task: &&RecoveredTask| {
+            task.failures > 0
+                && matches!(&task.state, RecoveredTaskState::Finished(finished) if finished.outcome.state == TaskLifecycle::Failed)
+        };
+        self.wasted_attempts.saturating_sub(self.tasks.values().filter(has_failed).count() as u64)
+    }
+
+    fn job_mut(&mut self, job: JobId) -> &mut RecoveredJob {
+        self.jobs.entry(job).or_default()
+    }
+
+    fn task_mut(&mut self, task: TaskId) -> &mut RecoveredTask {
+        self.tasks.entry(task).or_default()
+    }
+}
+
+impl RecoveredOutcome {
+    /// Creates an unreported outcome.
+    pub(crate) fn new(outcome: TaskOutcome, summary: Option<ResultSummary>) -> Self {
+        Self { outcome, summary, is_reported: false, accepted_result: None }
+    }
+}
+
+impl RecoveredTask {
+    pub(crate) fn new(state: RecoveredTaskState, attempt_count: u32) -> Self {
+        Self { state, failures: 0, attempt_count, is_synced: true }
+    }
+
+    /// Reopens the task if it is CANCELLED, or if it is FAILED and `retries_failed` is set. Returns true if it must run
+    /// again, and false if it is unchanged or only needs its commit repeated.
+    fn reopen(&mut self, retries_failed: bool) -> bool {
+        let result = match &self.state {
+            RecoveredTaskState::Finished(finished) if finished.outcome.state == TaskLifecycle::Cancelled => {
+                finished.accepted_result
+            }
+            RecoveredTaskState::Finished(finished)
+                if finished.outcome.state == TaskLifecycle::Failed && retries_failed =>
+            {
+                finished.accepted_result
+            }
+            _ => return false,
+        };
+        if retries_failed {
+            self.failures = 0;
+        }
+        self.state =
+            result.map_or(RecoveredTaskState::Unfinished, |result| RecoveredTaskState::Committing(Box::new(result)));
+        result.is_none()
+    }
+
+    fn unreported_failure(&self) -> Option<(TaskId, TaskOutcome)> {
+        let RecoveredTaskState::Finished(finished) = &self.state else { return None };
+        let is_unreported = finished.outcome.state == TaskLifecycle::Failed
+            && !finished.is_reported
+            && finished.accepted_result.is_none();
+        is_unreported.then(|| (finished.outcome.task, finished.outcome.clone()))
+    }
+
+    fn is_reported(&self) -> bool {
+        match &self.state {
+            RecoveredTaskState::Reported => true,
+            RecoveredTaskState::Finished(finished) => finished.is_reported,
+            RecoveredTaskState::Unfinished | RecoveredTaskState::Committing(_) => false,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

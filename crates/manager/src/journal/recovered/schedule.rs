@@ -1,0 +1,192 @@
+//! The scheduling state in a journal: timers, retry counters, host faults and the state of services.
+
+use std::time::Duration;
+
+use titan_collections::{SortedMap, SortedSet};
+use titan_proto::id::{AttemptId, JobId, TaskId};
+use titan_proto::service::ServiceEndpoint;
+use titan_proto::time::Timestamp;
+
+use crate::effect::{ManagerRecord, TaskOutcome};
+use crate::event::HostId;
+use crate::saved_state::{SavedFaults, SavedRetries, SavedState};
+use crate::status::TaskLifecycle;
+use crate::task_durations::TaskDurations;
+
+/// The latest value of each piece of scheduling state. A timestamp next to a value is the time of its journal entry.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct RecoveredSchedule {
+    /// The newest attempt that was assigned to a host.
+    pub(crate) last_start: Option<(AttemptId, Timestamp)>,
+    pub(crate) running_since: SortedMap<AttemptId, Timestamp>,
+    pub(crate) retries: SortedMap<TaskId, (SavedRetries, Timestamp)>,
+    /// The last failure reason of each task that has not completed, by job and index. Only services need it, but the
+    /// journal does not record which jobs are services.
+    pub(crate) last_failures: SortedMap<JobId, SortedMap<u32, String>>,
+    pub(crate) is_halted: bool,
+    pub(crate) is_interrupted: bool,
+    pub(crate) durations: SortedMap<JobId, TaskDurations>,
+    /// The index of each job's first FAILED task.
+    pub(crate) first_failed_index: SortedMap<JobId, u32>,
+    pub(crate) hosts: RecoveredHosts,
+    pub(crate) services: SortedMap<JobId, RecoveredService>,
+}
+
+/// Faults and exclusions of hosts.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct RecoveredHosts {
+    pub(crate) faults: SortedMap<HostId, (SavedFaults, Timestamp)>,
+    pub(crate) excluded_by_task: SortedMap<TaskId, SortedMap<HostId, String>>,
+    pub(crate) excluded_by_job: SortedMap<JobId, SortedMap<HostId, String>>,
+}
+
+/// The recovered state of a service. The maps are keyed by replica index.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct RecoveredService {
+    pub(crate) endpoints: SortedMap<u32, ServiceEndpoint>,
+    pub(crate) ready_since: SortedMap<u32, (AttemptId, Timestamp)>,
+    pub(crate) update: RollingUpdate,
+    /// Set once the service is shutting down permanently. The value is true if it is retired, so that its replicas
+    /// become COMPLETED.
+    pub(crate) was_retired: Option<bool>,
+}
+
+/// The update state of a service.
+///
+/// Attempt IDs increase monotonically, so a single ID separates the outdated attempts from the current ones. This also
+/// covers attempts on agents that have not reconnected yet.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct RollingUpdate {
+    /// Attempts up to and including this one run an older version of the service.
+    pub(crate) last_before_change: Option<AttemptId>,
+    /// Attempts up to and including this one were started with an address that is no longer valid.
+    pub(crate) last_before_move: Option<AttemptId>,
+    /// Replicas that may be running an older version on a disconnected agent. This is derived, not journaled.
+    pub(crate) unreachable_replicas: SortedSet<TaskId>,
+    /// True from a change until all replicas are ready with the new version.
+    pub(crate) is_in_progress: bool,
+    /// Why the new version last failed, by replica. Any entry stops the update.
+    pub(crate) failures: SortedMap<u32, String>,
+    /// Suspended replicas, each with its failure reason. They fail unless the service is updated again.
+    pub(crate) suspended: SortedMap<u32, String>,
+}
+
+impl RollingUpdate {
+    pub(crate) fn is_old_version(&self, attempt: AttemptId) -> bool {
+        Some(attempt) <= self.last_before_change
+    }
+
+    pub(crate) fn is_outdated(&self, attempt: AttemptId) -> bool {
+        Some(attempt) <= self.last_before_change.max(self.last_before_move)
+    }
+}
+
+impl RecoveredSchedule {
+    pub(super) fn add(&mut self, record: &ManagerRecord, timestamp: Timestamp) {
+        if let Some(attempt) = record.finished_attempt() {
+            self.running_since.remove(&attempt);
+        }
+        match record {
+            ManagerRecord::Saved(saved) => self.add_saved(saved.clone(), timestamp),
+            // An adoption repeats this record for an older attempt.
+            ManagerRecord::AttemptAssigned { task, attempt, .. }
+                if self.last_start.is_none_or(|(newest_attempt, _)| *attempt > newest_attempt) =>
+            {
+                self.last_start = Some((*attempt, timestamp));
+                if let Some((retries, _)) = self.retries.get_mut(task) {
+                    retries.remaining_delay = Duration::ZERO;
+                }
+            }
+            ManagerRecord::AttemptFailed { task, attempt, reason, .. } => {
+                self.last_failures.entry(task.job).or_default().insert(task.index, reason.clone());
+                let Some(RecoveredService { update, .. }) = self.services.get_mut(&task.job) else { return };
+                if update.last_before_change.is_some_and(|last_old_attempt| *attempt > last_old_attempt) {
+                    update.failures.insert(task.index, reason.clone());
+                }
+            }
+            ManagerRecord::TaskFinished { outcome, summary } => {
+                self.add_outcome(outcome, summary.map_or(0, |summary| summary.compute_us));
+            }
+            _ => {}
+        }
+    }
+
+    fn add_saved(&mut self, saved: SavedState, timestamp: Timestamp) {
+        match saved {
+            SavedState::Running { attempt, elapsed } => drop(self.running_since.insert(attempt, timestamp - elapsed)),
+            SavedState::Retries { task, state } => drop(self.retries.insert(task, (*state, timestamp))),
+            SavedState::TaskExcluded { task, host, reason } => {
+                self.hosts.excluded_by_task.entry(task).or_default().insert(host, reason);
+            }
+            SavedState::JobExcluded { job, host, reason } => {
+                self.hosts.excluded_by_job.entry(job).or_default().insert(host, reason);
+            }
+            SavedState::Faults { host, state } => drop(self.hosts.faults.insert(host, (state, timestamp))),
+            SavedState::Halted => self.is_halted = true,
+            SavedState::Interrupted => {
+                self.is_interrupted = true;
+                // The user may fix the cause of the failure before resuming, so the retry should not be delayed.
+                self.retries.values_mut().for_each(|(retries, _)| retries.remaining_delay = Duration::ZERO);
+            }
+            SavedState::ReplicaReady { task, attempt, endpoint } => {
+                let service = self.service_mut(task.job);
+                service.endpoints.insert(task.index, endpoint);
+                service.ready_since.insert(task.index, (attempt, timestamp));
+            }
+            SavedState::ReplicasOutdated { job, last_attempt } => {
+                self.service_mut(job).update.last_before_move = Some(last_attempt);
+            }
+            SavedState::ReplicaSuspended { task, reason } => {
+                self.service_mut(task.job).update.suspended.insert(task.index, reason);
+            }
+            SavedState::UpdateFinished { job } => self.service_mut(job).update.is_in_progress = false,
+            SavedState::ServiceShutDown { job, is_retired } => self.service_mut(job).was_retired = Some(is_retired),
+        }
+    }
+
+    fn add_outcome(&mut self, &TaskOutcome { task, state, .. }: &TaskOutcome, compute_us: u64) {
+        // A task that was cancelled by an interruption runs again on resume, so its retry state is retained.
+        if state != TaskLifecycle::Cancelled {
+            self.retries.remove(&task);
+            self.hosts.excluded_by_task.remove(&task);
+        }
+        if let (TaskLifecycle::Completed, Some(failures)) = (state, self.last_failures.get_mut(&task.job)) {
+            failures.remove(&task.index);
+        }
+        if state == TaskLifecycle::Failed {
+            self.first_failed_index.entry(task.job).or_insert_with(|| task.index);
+        }
+        if compute_us > 0 {
+            self.durations.entry(task.job).or_default().record(Duration::from_micros(compute_us));
+        }
+        if let Some(service) = self.services.get_mut(&task.job) {
+            service.endpoints.remove(&task.index);
+            service.update.suspended.remove(&task.index);
+        }
+    }
+
+    /// Starts a rolling update, which marks all existing attempts as outdated.
+    pub(super) fn start_update(&mut self, job: JobId) {
+        let last_before_change = self.last_start.map(|(attempt, _)| attempt);
+        let is_in_progress = last_before_change.is_some();
+        self.service_mut(job).update = RollingUpdate { last_before_change, is_in_progress, ..RollingUpdate::default() };
+        self.hosts.excluded_by_job.remove(&job);
+        self.hosts.excluded_by_task.retain(|task, _| task.job != job);
+    }
+
+    /// Lets services start again, because tasks that had finished may need them.
+    pub(super) fn reopen_services(&mut self) {
+        self.services.values_mut().for_each(|service| service.was_retired = None);
+    }
+
+    /// Clears the decisions that ended the batch, because the user is running it again.
+    pub(super) fn restart(&mut self) {
+        self.is_halted = false;
+        self.retries.clear();
+        self.reopen_services();
+    }
+
+    fn service_mut(&mut self, job: JobId) -> &mut RecoveredService {
+        self.services.entry(job).or_default()
+    }
+}

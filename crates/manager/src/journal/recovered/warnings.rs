@@ -1,0 +1,29 @@
+//! Tracks the warnings in a journal, so that a takeover neither loses nor repeats any.
+
+use titan_collections::SortedSet;
+
+use crate::event::HostId;
+use crate::journal::TimelineEvent;
+
+/// Maximum number of warnings from all hosts together.
+const MAX_WARNINGS: usize = 100;
+
+/// The warnings that have been journaled.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RecordedWarnings {
+    texts: SortedSet<(HostId, String)>,
+    has_stray_processes: bool,
+}
+
+impl RecordedWarnings {
+    /// Adds a warning. Returns false if the event is a duplicate, exceeds the limit, or is not a warning.
+    pub fn insert(&mut self, event: &TimelineEvent) -> bool {
+        match event {
+            TimelineEvent::Warning { host, text } => {
+                self.texts.len() < MAX_WARNINGS && self.texts.insert((*host, text.clone()))
+            }
+            TimelineEvent::StrayProcesses { .. } => !std::mem::replace(&mut self.has_stray_processes, true),
+            _ => false,
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! Scheduling for workers that run in a temporary allocation, such as a Slurm job.
+//!
+//! These workers are requested when tasks are waiting, expire at their time limit, and are released when they are idle.
+
+use std::time::Duration;
+
+use titan_proto::id::JobId;
+use titan_proto::message::JobPayload;
+
+use super::Manager;
+use crate::effect::ManagerEffect;
+use crate::event::{Allocation, WorkerCapacity, WorkerId};
+use crate::state::hosts::HostAvailability;
+use crate::worker::{AssignedAttempt, AttemptPhase, Worker};
+
+/// Estimated time for a task's setup and teardown, in addition to its run time.
+const TASK_OVERHEAD: Duration = Duration::from_secs(5);
+/// A worker counts as fresh while at least this fraction of its allocation remains.
+const FRESH_ALLOCATION_FRACTION: f64 = 0.9;
+
+impl Manager {
+    /// Releases a worker if it has no attempts. Its host may be allocated again when tasks are waiting.
+    pub(super) fn on_release_worker(&mut self, worker: WorkerId) {
+        let Some(host) = self.workers.get(worker).filter(|worker| worker.attempts.is_empty()).map(|worker| worker.host)
+        else {
+            return;
+        };
+        self.workers.remove(worker);
+        self.hosts.set(host, HostAvailability::Starting);
+        self.effects.push(ManagerEffect::CloseSession { worker });
+    }
+
+    /// Returns true if a worker with this capacity could run any queued task.
+    pub fn has_tasks_for(&self, capacity: &WorkerCapacity) -> bool {
+        self.queue.heads().any(|task| capacity.satisfies(&self.jobs[task.job].spec.request))
+    }
+
+    /// Returns the number of queued tasks that are waiting for capacity, and the number of additional workers that are
+    /// needed to reach `min_workers`.
+    pub fn unmet_demand(&self) -> (u64, u64) {
+        let is_backpressured = || self.queue.heads().all(|task| self.admission.backpressure().blocks(task));
+        if self.is_stopping() || self.controls.is_paused || is_backpressured() {
+            return (0, 0);
+        }
+        let required_workers = if self.admission.is_open() { 0 } else { u64::from(self.config.min_workers) };
+        (self.queue.len(), required_workers.saturating_sub(self.workers.healthy_count() as u64))
+    }
+
+    /// Returns true if a worker is idle and its allocation expires too soon for any queued task.
+    pub fn expires_too_soon(&self, worker: WorkerId) -> bool {
+        let Some(worker) =
+            self.workers.get(worker).filter(|worker| worker.attempts.is_empty() && worker.expires_at.is_some())
+        else {
+            return false;
+        };
+        !self.queue.is_empty() && self.queue.heads().all(|task| !self.has_time_for_task(task.job, worker))
+    }
+
+    /// Returns true if a worker has no attempts.
+    pub fn is_idle(&self, worker: WorkerId) -> bool {
+        self.workers.get(worker).is_some_and(|worker| worker.attempts.is_empty())
+    }
+
+    /// Returns true if a worker's allocation has enough time left for one task of a job. The estimate is the job's
+    /// timeout, or else is based on the durations of its completed tasks.
+    pub(super) fn has_time_for_task(&self, job: JobId, worker: &Worker) -> bool {
+        self.has_time_for_tasks(1, job, worker)
+    }
+
+    /// Returns true if a worker's allocation has enough time left to run `task_count` tasks of a job sequentially.
+    pub(super) fn has_time_for_tasks(&self, task_count: u32, job: JobId, worker: &Worker) -> bool {
+        let initial_time = worker.capacity.allocation.as_ref().and_then(|allocation| allocation.remaining_time);
+        let Some((expires_at, allocation_duration)) = worker.expires_at.zip(initial_time) else { return true };
+        let job = &self.jobs[job];
+        let task_timeout_ms = match &job.spec.work {
+            JobPayload::Command(command) => command.timeout_ms,
+            JobPayload::Kernel { timeout_ms, .. } => *timeout_ms,
+        };
+        let (task_duration, has_timeout) = match task_timeout_ms {
+            0 => (job.durations.straggler_threshold().unwrap_or_default(), false),
+            task_timeout_ms => (Duration::from_millis(task_timeout_ms), true),
+        };
+        let required_time = task_duration.saturating_mul(task_count) + TASK_OVERHEAD;
+        // A fresh worker accepts any single task that may fit into an entire allocation. Only a timeout can rule that
+        // out, because the durations of other tasks are merely an estimate.
+        let may_fit = task_count == 1 && (!has_timeout || task_duration < allocation_duration);
+        expires_at
+            >= self.now
+                + if may_fit {
+                    required_time.min(allocation_duration.mul_f64(FRESH_ALLOCATION_FRACTION))
+                } else {
+                    required_time
+                }
+    }
+
+    /// Returns the duration of a worker's allocation and the label of its time limit, if the allocation has expired or
+    /// is about to.
+    pub(super) fn expired_allocation(&self, worker: &Worker) -> Option<(Duration, String)> {
+        let allocation = worker.capacity.allocation.as_ref()?;
+        worker.expires_at.filter(|expires_at| self.now + Allocation::EXPIRY_MARGIN >= *expires_at)?;
+        Some((allocation.remaining_time?, allocation.time_limit_label.clone()))
+    }
+
+    /// Returns true if a task's attempt has been running for at least half of its worker's allocation. Replicas are
+    /// exempt.
+    pub(super) fn ran_for_most_of_allocation(&self, allocation_duration: Duration, attempt: &AssignedAttempt) -> bool {
+        let elapsed = attempt.started_at.map_or(Duration::ZERO, |started_at| self.now.since(started_at));
+        attempt.phase == AttemptPhase::Running
+            && !self.services.contains(attempt.task.job)
+            && elapsed * 2 >= allocation_duration
+    }
+}

@@ -1,0 +1,111 @@
+//! Follower mode, in which the leader owns the workers and its records determine the outcomes of tasks.
+//!
+//! A follower schedules nothing, but still stores results and commits output files locally.
+
+use std::time::Duration;
+
+use titan_proto::id::TaskId;
+
+use super::Manager;
+use crate::effect::{ManagerEffect, ManagerRecord, ManagerReport, TaskOutcome};
+use crate::event::HostId;
+use crate::journal::recovered::{RecoveredOutcome, RecoveredTask, RecoveredTaskState};
+use crate::saved_state::SavedState;
+use crate::state::retries::retry_delay;
+use crate::status::TaskLifecycle;
+
+impl Manager {
+    /// Applies one of the leader's records. Outcomes of tasks that are no longer pending are ignored.
+    pub(super) fn on_replicated(&mut self, record: ManagerRecord) {
+        let (task, state, attempt_count) = match &record {
+            ManagerRecord::ResultAccepted(result) if self.is_known_and_pending(result.task) => (
+                result.task,
+                RecoveredTaskState::Committing(Box::new(*result)),
+                self.jobs[result.task].attempt_count + 1,
+            ),
+            ManagerRecord::ResultAccepted(_) => return,
+            ManagerRecord::TaskFinished { outcome, summary } => {
+                let recovered = RecoveredOutcome::new(outcome.clone(), *summary);
+                (outcome.task, RecoveredTaskState::Finished(Box::new(recovered)), outcome.attempt_count)
+            }
+            ManagerRecord::Control { request, control } => return self.on_control(*request, control.clone()),
+            ManagerRecord::ValuesAppended { request, first_task, values } => {
+                return self.append_values(*request, *first_task, values.clone());
+            }
+            ManagerRecord::AttemptFailed { task, host, reason, is_task_fault: true, .. }
+                if self.is_known_and_pending(*task) =>
+            {
+                let report = self.record_replicated_failure(*task, *host, reason.clone());
+                return self.effects.extend([ManagerEffect::Record(record), ManagerEffect::Report(report)]);
+            }
+            ManagerRecord::Saved(SavedState::Retries { task, state }) if self.is_known_and_pending(*task) => {
+                let task = &mut self.jobs[*task];
+                task.attempt_count = state.finished_attempts;
+                task.failures = state.failures;
+                return self.effects.push(ManagerEffect::Record(record));
+            }
+            _ => return self.effects.push(ManagerEffect::Record(record)),
+        };
+        if !self.is_known_and_pending(task) {
+            return;
+        }
+        self.cancel_requeue(task);
+        self.queue.remove(task);
+        self.clear_task_holds(task);
+        if let ManagerRecord::TaskFinished {
+            outcome: TaskOutcome { state: TaskLifecycle::Cancelled, reason, .. },
+            ..
+        } = record
+        {
+            return self.cancel_task(task, reason);
+        }
+        let stored_result = match &record {
+            ManagerRecord::ResultAccepted(result) => Some((result.attempt, result.summary.bytes == 0)),
+            ManagerRecord::TaskFinished { outcome: TaskOutcome { attempt, has_result: true, .. }, summary } => {
+                attempt.map(|attempt| (attempt, summary.is_some_and(|summary| summary.bytes == 0)))
+            }
+            _ => None,
+        };
+        self.effects.extend(stored_result.map(|(attempt, is_empty)| ManagerEffect::AcceptResult {
+            attempt,
+            task,
+            is_empty,
+        }));
+        if let ManagerRecord::TaskFinished {
+            outcome: TaskOutcome { state: TaskLifecycle::Completed, attempt, host, process, .. },
+            summary,
+        } = &record
+        {
+            let run_time = Duration::from_micros(summary.map_or(0, |summary| summary.compute_us));
+            let attempt_and_host = attempt.zip(*host);
+            let report = attempt_and_host.map(|(attempt, host)| ManagerReport::Completed {
+                task,
+                attempt,
+                host,
+                run_time,
+                process: *process,
+            });
+            self.effects.extend(report.map(ManagerEffect::Report));
+        }
+        self.effects.push(ManagerEffect::Record(record));
+        self.restore_task(task, RecoveredTask::new(state, attempt_count));
+    }
+
+    /// Counts a failed attempt and returns its report. The report is rebuilt from the record, because no client may
+    /// have been attached when the leader sent the original.
+    fn record_replicated_failure(&mut self, task: TaskId, host: HostId, reason: String) -> ManagerReport {
+        self.jobs[task].failures += 1;
+        let attempt_number = self.jobs[task].failures;
+        let max_attempts = self.jobs[task.job].spec.retries.saturating_add(1);
+        let retry_after = if attempt_number < max_attempts {
+            retry_delay(&self.jobs[task.job].spec, attempt_number, true)
+        } else {
+            Duration::ZERO
+        };
+        ManagerReport::AttemptFailed { task, host, reason, attempt_number, max_attempts, retry_after, process: None }
+    }
+
+    fn is_known_and_pending(&self, task: TaskId) -> bool {
+        self.jobs.contains(task) && self.jobs.is_pending(task)
+    }
+}

@@ -1,0 +1,204 @@
+//! Tests for scheduling by resource requests, labels, load limits and start delays.
+
+use std::collections::VecDeque;
+
+use super::*;
+use crate::config::LoadLimit;
+use crate::event::LabelConstraint;
+
+fn job_requesting(tasks: Tasks, request: ResourceRequest) -> JobSpec {
+    JobSpec { request, ..test_job(tasks) }
+}
+
+fn cpus(cpus: u32) -> ResourceRequest {
+    ResourceRequest { cpus, ..ResourceRequest::default() }
+}
+
+fn gpus(count: u32) -> ResourceRequest {
+    ResourceRequest { resources: [("gpu".to_owned(), count)].into(), ..ResourceRequest::default() }
+}
+
+fn labeled_capacity(slots: SlotCount, labels: &[(&str, &str)]) -> WorkerCapacity {
+    let labels = labels.iter().map(|&(label, value)| (label.to_owned(), value.to_owned()));
+    WorkerCapacity { labels: labels.collect(), ..capacity(slots) }
+}
+
+#[test]
+fn tasks_without_core_request_count_as_one_core() {
+    let mut harness = ManagerHarness::new();
+    harness.submit_tasks(1).submit(job_requesting(Tasks(5), cpus(2))).join(WORKER_1, SlotCount(6));
+    assert_eq!(harness.assignments().len(), 3, "three tasks use 1 + 2 + 2 of the 6 cores, and no task is queued");
+    harness.complete(WORKER_1, attempt(1));
+    assert_eq!(harness.assignments().len(), 1);
+}
+
+#[test]
+fn memory_and_custom_resources_limit_concurrency_and_prevent_queuing() {
+    let memory_request = ResourceRequest { memory_bytes: 3 << 30, ..ResourceRequest::default() };
+    let two_gpu_capacity = WorkerCapacity { resources: [("gpu".to_owned(), 2)].into(), ..capacity(SlotCount(4)) };
+    for (request, capacity) in [(memory_request, capacity(SlotCount(8))), (gpus(1), two_gpu_capacity)] {
+        let mut harness = ManagerHarness::new();
+        harness.submit(job_requesting(Tasks(9), request)).join_with_capacity(WORKER_1, capacity);
+        assert_eq!(harness.assignments().len(), 2);
+        harness.complete(WORKER_1, attempt(1));
+        assert_eq!(harness.assignments().len(), 1);
+    }
+}
+
+#[test]
+fn assigned_attempt_holds_resources_until_it_finishes() {
+    let one_gpu_capacity = || WorkerCapacity { resources: [("gpu".to_owned(), 1)].into(), ..capacity(SlotCount(4)) };
+    let mut harness = ManagerHarness::new();
+    harness
+        .submit(job_requesting(Tasks(2), gpus(1)))
+        .join_with_capacity(WORKER_1, one_gpu_capacity())
+        .start(WORKER_1, attempt(1));
+    // Worker 1 becomes unresponsive, but its task cannot move because the other task holds worker 2's GPU.
+    harness.advance(secs(15)).join_with_capacity(WORKER_2, one_gpu_capacity()).advance(secs(15));
+    assert_eq!(harness.assignments().len(), 1);
+    harness.heartbeat(WORKER_1).complete(WORKER_1, attempt(1));
+    assert!(!harness.assigned_workers().contains(&WORKER_2));
+}
+
+#[test]
+fn label_constraints_select_matching_worker() {
+    let has_gpu = LabelConstraint { label: "gpu".into(), value: None, negated: false };
+    let has_no_gpu = LabelConstraint { negated: true, ..has_gpu.clone() };
+    let is_linux = LabelConstraint { label: "os".into(), value: Some("linux".into()), negated: false };
+    let mut harness = ManagerHarness::new();
+    harness
+        .join_with_capacity(WORKER_1, labeled_capacity(SlotCount(2), &[("os", "linux")]))
+        .join_with_capacity(WORKER_2, labeled_capacity(SlotCount(2), &[("os", "linux"), ("gpu", "")]));
+    let linux_with_gpu = ResourceRequest { constraints: vec![has_gpu, is_linux.clone()], ..ResourceRequest::default() };
+    harness.submit(job_requesting(Tasks(1), linux_with_gpu));
+    assert_eq!(harness.assigned_workers()[0], WORKER_2);
+    let linux_without_gpu = ResourceRequest { constraints: vec![has_no_gpu, is_linux], ..ResourceRequest::default() };
+    harness.submit(job_requesting(Tasks(1), linux_without_gpu));
+    assert_eq!(harness.assigned_workers()[0], WORKER_1);
+}
+
+#[test]
+fn small_tasks_do_not_starve_large_task() {
+    let mut harness = ManagerHarness::new();
+    harness.join(WORKER_1, SlotCount(2)).submit_tasks(1).submit(job_requesting(Tasks(1), cpus(2))).submit_tasks(50);
+    assert_eq!(harness.assignments(), [], "the free slot is reserved for the large task");
+    harness.complete(WORKER_1, attempt(1));
+    assert_eq!(harness.assignments()[0], assignment(WORKER_1, attempt(2), task_in(JOB_1, 0)));
+    assert_eq!(harness.manager.jobs[task_in(JOB_1, 0)].attempt_count, 1);
+    assert!(harness.assignments().len() > 1, "small tasks are assigned again once the large task has its cores");
+}
+
+#[test]
+fn reservation_blocks_only_one_worker() {
+    let mut harness = ManagerHarness::new();
+    harness
+        .join(WORKER_1, SlotCount(2))
+        .join(WORKER_2, SlotCount(2))
+        .submit_tasks(4)
+        .submit(job_requesting(Tasks(1), cpus(2)))
+        .submit_tasks(50)
+        .complete(WORKER_1, attempt(1));
+    let first_assignment_count = harness.assignments().len();
+    harness.complete(WORKER_2, attempt(2));
+    assert_eq!(
+        first_assignment_count + harness.assignments().len(),
+        1,
+        "only the worker without the reservation gets a new task"
+    );
+}
+
+#[test]
+fn unsatisfiable_request_fails_and_names_largest_host() {
+    let mut harness = ManagerHarness::new();
+    harness
+        .launch_host(HOST_2)
+        .submit(job_requesting(Tasks(2), cpus(16)))
+        .submit_tasks(1)
+        .join_with_capacity(WORKER_1, labeled_capacity(SlotCount(4), &[("name", "render1")]));
+    assert_eq!(harness.manager.counts().failed, 0, "host 2 is still launching and may have enough cores");
+    harness.mark_host_down(HOST_2);
+    let outcome = harness.delivered_outcomes()[0];
+    let expected_reason =
+        "no host meets the task's requirements (16 cores); the largest host, render1, has 4 cores, 4 GiB of memory";
+    assert_eq!(outcome.state, TaskLifecycle::Failed);
+    assert_eq!(outcome.reason.as_deref(), Some(expected_reason));
+    assert_eq!(outcome.attempt_count, 0);
+    harness.complete(WORKER_1, attempt(1));
+    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 1, failed: 2, ..DONE }));
+}
+
+#[test]
+fn overloaded_worker_gets_no_tasks_until_load_drops() {
+    let mut harness =
+        ManagerHarness::with_config(ManagerConfig { max_load: Some(LoadLimit::PercentOfCores(100)), ..test_config() });
+    // With two cores, the limit is a load average of 2.00.
+    let load_report = |load_hundredths| ToManager::Load { load_hundredths, free_memory_bytes: 0 };
+    harness.join(WORKER_1, SlotCount(2)).submit_tasks(3);
+    assert_eq!(harness.assignments(), [], "the worker has not reported its load yet");
+    harness.receive(WORKER_1, load_report(10));
+    assert_eq!(harness.assignments().len(), 2, "both slots are filled, and no task is queued");
+    harness.receive(WORKER_1, load_report(201)).complete(WORKER_1, attempt(1));
+    assert_eq!(harness.assignments(), []);
+    harness.receive(WORKER_1, load_report(200));
+    assert_eq!(harness.assignments().len(), 1);
+}
+
+#[test]
+fn worker_low_on_memory_gets_no_tasks() {
+    let mut harness =
+        ManagerHarness::with_config(ManagerConfig { min_free_memory_bytes: Some(1 << 30), ..test_config() });
+    harness
+        .join(WORKER_1, SlotCount(1))
+        .receive(WORKER_1, ToManager::Load { load_hundredths: 0, free_memory_bytes: 1 << 29 })
+        .submit_tasks(1);
+    assert_eq!(harness.assignments(), []);
+    harness
+        .join(WORKER_2, SlotCount(1))
+        .receive(WORKER_2, ToManager::Load { load_hundredths: 0, free_memory_bytes: 1 << 31 });
+    assert_eq!(harness.assignments(), [assignment(WORKER_2, attempt(1), task(0))]);
+}
+
+#[test]
+fn start_delay_spaces_out_task_starts() {
+    let mut harness = ManagerHarness::with_config(ManagerConfig { start_delay: secs(5), ..test_config() });
+    harness.join(WORKER_1, SlotCount(4)).submit_tasks(3);
+    assert_eq!(harness.assignments().len(), 1);
+    assert_eq!(harness.manager.next_wakeup(), Some(harness.now + secs(5)));
+    harness.effects.clear();
+    harness.advance(secs(5));
+    assert_eq!(harness.assignments().len(), 1);
+    harness.effects.clear();
+    harness.advance(secs(5));
+    assert_eq!(harness.assignments().len(), 1);
+    assert_eq!(harness.manager.next_wakeup(), None);
+}
+
+#[test]
+fn start_delay_schedules_no_wakeup_while_workers_are_full() {
+    let mut harness = ManagerHarness::with_config(ManagerConfig { start_delay: secs(5), ..test_config() });
+    harness.join(WORKER_1, SlotCount(1)).submit_tasks(3).advance(secs(5));
+    assert_eq!(harness.manager.next_wakeup(), None);
+}
+
+#[test]
+fn tasks_are_not_recalled_endlessly_for_unsuitable_idle_host() {
+    let mut harness = ManagerHarness::new();
+    harness.join(WORKER_1, SlotCount(1)).join(WORKER_2, SlotCount(1)).submit_tasks(40);
+    // Worker 1 rejects every attempt immediately, and worker 2 never finishes its first one. Both confirm recalls.
+    let mut pending_effects = VecDeque::from(std::mem::take(&mut harness.effects));
+    for _ in 0..10_000 {
+        let (worker, reply) = match pending_effects.pop_front() {
+            Some(ManagerEffect::Send { worker: WORKER_1, message: ToAgent::Start { attempt, .. } }) => (
+                WORKER_1,
+                ToManager::Finished { attempt, outcome: AttemptOutcome::host_unsuitable("no disk"), process: None },
+            ),
+            Some(ManagerEffect::Send { worker, message: ToAgent::Recall { attempt } }) => {
+                (worker, ToManager::Recalled { attempt })
+            }
+            Some(_) => continue,
+            None => return,
+        };
+        pending_effects.extend(harness.receive(worker, reply).effects.drain(..));
+    }
+    panic!("tasks keep moving between the two workers");
+}

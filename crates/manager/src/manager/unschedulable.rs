@@ -1,0 +1,162 @@
+//! Fails tasks whose requirements no host can meet, with an error that explains what is missing.
+
+use titan_collections::SortedMap;
+use titan_proto::command::THOUSANDTHS_PER_GPU;
+use titan_proto::id::TaskId;
+use titan_proto::message::MAX_REASON_CHARS;
+
+use super::Manager;
+use crate::event::{HostId, LabelConstraint, ResourceRequest, WorkerCapacity};
+use crate::worker::Worker;
+
+/// Maximum number of hosts to list in an error message.
+const MAX_LISTED_HOSTS: usize = 8;
+
+impl Manager {
+    /// Fails the queued tasks that no host can run. Returns true if there were any.
+    ///
+    /// The queue is checked only after a change that may have made a task unschedulable.
+    pub(super) fn fail_unschedulable(&mut self) -> bool {
+        if !self.queue.take_review_request() || self.is_stopping() {
+            return false;
+        }
+        let heads: Vec<TaskId> = self.queue.heads().filter(|&task| self.is_unschedulable(task)).collect();
+        for &head in &heads {
+            let reason = self.unschedulable_reason(head);
+            for task in self.queue.take_class(head) {
+                if !self.try_suspend(task, &reason) {
+                    self.fail_task(task, reason.clone(), None);
+                }
+            }
+        }
+        !heads.is_empty()
+    }
+
+    /// Returns true if no connected worker can run a task, and no starting host might be able to.
+    ///
+    /// Too little memory per slot does not make a task unschedulable. In that case the batch finishes for lack of
+    /// workers instead.
+    pub(super) fn is_unschedulable(&self, task: TaskId) -> bool {
+        let request = &self.jobs[task.job].spec.request;
+        let has_exclusions = !self.exclusions(task).is_empty();
+        self.usable_hosts().any(|host| !self.jobs.fails_all_setups(host))
+            && !self.workers.is_empty()
+            && !self.workers.values().any(|worker| self.can_run(task, worker))
+            && (has_exclusions || !self.workers.values().any(|worker| worker.capacity.satisfies(request)))
+            && self.hosts.starting().all(|host| self.is_excluded(task, host))
+    }
+
+    /// Returns true if a worker could run a task while otherwise idle.
+    pub(super) fn can_run(&self, task: TaskId, worker: &Worker) -> bool {
+        let spec = &self.jobs[task.job].spec;
+        !self.is_excluded(task, worker.host)
+            && worker.slot_bytes() >= spec.slot_memory_bytes
+            && worker.capacity.satisfies(&spec.request)
+    }
+
+    /// Returns true if a host has rejected a task, or has failed the setup of its job.
+    pub(super) fn is_excluded(&self, task: TaskId, host: HostId) -> bool {
+        self.jobs[task.job].excluded_hosts.contains_key(&host)
+            || self.retries.excluded_hosts(task).is_some_and(|hosts| hosts.contains_key(&host))
+    }
+
+    /// Returns the hosts that are excluded for a task, each with the reported reason.
+    fn exclusions(&self, task: TaskId) -> SortedMap<HostId, &str> {
+        let task_exclusions = self.retries.excluded_hosts(task).into_iter().flatten();
+        task_exclusions
+            .chain(&self.jobs[task.job].excluded_hosts)
+            .map(|(host, reason)| (*host, reason.as_str()))
+            .collect()
+    }
+
+    /// Explains why a task is unschedulable: the reasons that its excluded hosts reported, or else the request that no
+    /// host satisfies.
+    pub(super) fn unschedulable_reason(&self, task: TaskId) -> String {
+        let request = &self.jobs[task.job].spec.request;
+        let exclusions = self.exclusions(task);
+        if exclusions.is_empty() {
+            return self.describe_unsatisfiable_request(request);
+        }
+        let mut reasons: Vec<&str> = exclusions.values().copied().take(MAX_LISTED_HOSTS).collect();
+        let overflow_note = format!("and on {} more hosts", exclusions.len() - reasons.len());
+        if exclusions.len() > reasons.len() {
+            reasons.push(&overflow_note);
+        }
+        let has_other_hosts = self.workers.values().any(|worker| !exclusions.contains_key(&worker.host));
+        if has_other_hosts {
+            reasons.push("no other host meets the task's requirements");
+        }
+        reasons.join("; ").chars().take(MAX_REASON_CHARS).collect()
+    }
+
+    fn describe_unsatisfiable_request(&self, request: &ResourceRequest) -> String {
+        let size = |worker: &&Worker| (worker.capacity.usable_cores(), worker.capacity.memory_bytes);
+        let constraints_only =
+            ResourceRequest { constraints: request.constraints.clone(), ..ResourceRequest::default() };
+        let largest_matching =
+            self.workers.values().filter(|worker| worker.capacity.satisfies(&constraints_only)).max_by_key(size);
+        let largest_worker = largest_matching.or_else(|| self.workers.values().max_by_key(size));
+        let detail = largest_worker.map_or_else(String::new, |worker| match *request == constraints_only {
+            true => format!("; for example, one host has the labels {}", format_labels(&worker.capacity)),
+            false => {
+                let name = worker.capacity.labels.get("name").map_or_else(String::new, |name| format!(", {name},"));
+                format!("; the largest host{name} has {}", format_capacity(&worker.capacity, request))
+            }
+        });
+        format!("no host meets the task's requirements ({}){detail}", format_request(request))
+    }
+}
+
+fn format_cores(count: u32) -> String {
+    format!("{count} {}", if count == 1 { "core" } else { "cores" })
+}
+
+fn format_gpus(count: f64) -> String {
+    format!("{count} {}", if count > 0.0 && count <= 1.0 { "GPU" } else { "GPUs" })
+}
+
+pub(super) fn format_request(request: &ResourceRequest) -> String {
+    let cpus = (request.cpus > 0).then(|| format_cores(request.cpus));
+    let memory = (request.memory_bytes > 0).then(|| format!("{} of memory", format_memory(request.memory_bytes)));
+    let gpus = (request.gpu_thousandths > 0)
+        .then(|| format_gpus(f64::from(request.gpu_thousandths) / f64::from(THOUSANDTHS_PER_GPU)));
+    let resources = request.resources.iter().map(|(name, quantity)| match name.starts_with("port ") {
+        true => name.clone(),
+        false => format!("{name}={quantity}"),
+    });
+    let constraints = (!request.constraints.is_empty()).then(|| {
+        let clauses: Vec<String> = request.constraints.iter().map(format_constraint).collect();
+        format!("where {}", clauses.join(","))
+    });
+    cpus.into_iter().chain(memory).chain(gpus).chain(resources).chain(constraints).collect::<Vec<_>>().join(", ")
+}
+
+fn format_labels(capacity: &WorkerCapacity) -> String {
+    let label = |(label, value): (&String, &String)| match value.is_empty() {
+        true => label.clone(),
+        false => format!("{label}={value}"),
+    };
+    capacity.labels.iter().map(label).collect::<Vec<_>>().join(",")
+}
+
+fn format_capacity(capacity: &WorkerCapacity, request: &ResourceRequest) -> String {
+    let cores_and_memory =
+        [format_cores(capacity.usable_cores()), format!("{} of memory", format_memory(capacity.memory_bytes))];
+    let resources = request.resources.keys().map(|name| format!("{name}={}", capacity.resource_quantity(name)));
+    let gpus = (request.gpu_thousandths > 0).then(|| format_gpus(capacity.gpus.unwrap_or(0).into()));
+    cores_and_memory.into_iter().chain(gpus).chain(resources).collect::<Vec<_>>().join(", ")
+}
+
+fn format_constraint(constraint: &LabelConstraint) -> String {
+    let negation = if constraint.negated { "!" } else { "" };
+    let value = constraint.value.as_ref().map_or_else(String::new, |value| format!("={value}"));
+    format!("{negation}{}{value}", constraint.label)
+}
+
+/// Formats a size in GiB if it is an exact multiple, as requests usually are. Other sizes are rounded up to MiB.
+fn format_memory(bytes: u64) -> String {
+    match bytes {
+        1.. if bytes.is_multiple_of(1 << 30) => format!("{} GiB", bytes >> 30),
+        _ => format!("{} MiB", bytes.div_ceil(1 << 20)),
+    }
+}

@@ -1,0 +1,75 @@
+//! Scheduling state that is journaled because the next manager cannot derive it from other records.
+//!
+//! The manager journals each value when it changes, and a later record replaces an earlier one. Durations are relative
+//! to the timestamp of the journal entry.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use titan_proto::command::ProcessExit;
+use titan_proto::id::{AttemptId, JobId, TaskId};
+use titan_proto::service::ServiceEndpoint;
+
+use crate::id::HostId;
+
+/// A journaled change to the scheduling state.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the comments of the variants explain their fields")]
+pub enum SavedState {
+    /// An attempt has been running for this long.
+    Running { attempt: AttemptId, elapsed: Duration },
+    /// The retry state of an unfinished task.
+    Retries { task: TaskId, state: Box<SavedRetries> },
+    /// A host cannot run this task.
+    TaskExcluded { task: TaskId, host: HostId, reason: String },
+    /// A host cannot run any task of this job.
+    JobExcluded { job: JobId, host: HostId, reason: String },
+    /// The recent faults of a host.
+    Faults { host: HostId, state: SavedFaults },
+    /// The halt policy has triggered. This must be journaled because a failure percentage can drop below its threshold
+    /// again.
+    Halted,
+    /// A signal or the user has stopped the batch.
+    Interrupted,
+    /// A replica has become ready.
+    ReplicaReady { task: TaskId, attempt: AttemptId, endpoint: ServiceEndpoint },
+    /// The service's attempts up to and including `last_attempt` were started with an address that has since changed.
+    ReplicasOutdated { job: JobId, last_attempt: AttemptId },
+    /// A replica has exhausted its restarts during an update.
+    ReplicaSuspended { task: TaskId, reason: String },
+    /// The latest update of a service has finished.
+    UpdateFinished { job: JobId },
+    /// A service is shutting down for a reason other than an interruption of the batch. If `is_retired` is set, its
+    /// replicas become COMPLETED.
+    ServiceShutDown { job: JobId, is_retired: bool },
+}
+
+/// The attempt counters and retry state of a task.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedRetries {
+    pub(crate) finished_attempts: u32,
+    pub(crate) failures: u32,
+    pub(crate) losses: u32,
+    pub(crate) input_changes: u32,
+    pub(crate) allocation_expiries: u32,
+    pub(crate) avoided_host: Option<HostId>,
+    pub(crate) last_failure: Option<AttemptInfo>,
+    pub(crate) remaining_delay: Duration,
+}
+
+/// The faults of a host since it last completed a task.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedFaults {
+    pub(crate) consecutive_faults: u32,
+    pub(crate) quarantine_count: u32,
+    pub(crate) remaining_quarantine: Option<Duration>,
+}
+
+/// Describes a finished attempt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct AttemptInfo {
+    pub(crate) task: TaskId,
+    pub(crate) attempt: AttemptId,
+    pub(crate) host: HostId,
+    pub(crate) process: Option<ProcessExit>,
+}

@@ -1,0 +1,114 @@
+//! The storage task, which runs a [`RaftNode`]. It withdraws from the group after a disk error or a resignation, and
+//! periodically tries to rejoin.
+
+use std::io;
+use std::sync::Arc;
+
+use crate::context::ReplicaContext;
+use crate::log::LogStore;
+use crate::node::{MAX_ELECTION_TICKS, RaftNode};
+use crate::queue::StorageInbox;
+
+/// Ticks between attempts to rejoin. It exceeds the election timeout, so that another replica takes over first.
+const REJOIN_BACKOFF_TICKS: usize = MAX_ELECTION_TICKS + 5;
+
+const PROBE_FILE: &str = "raft.probe";
+/// The free disk space that a replica needs to join the group.
+const PROBE_BYTES: usize = 256 << 10;
+
+pub(crate) struct StorageTask {
+    context: Arc<ReplicaContext>,
+    participation: Participation,
+}
+
+enum Participation {
+    Active(Box<RaftNode>),
+    Withdrawn { remaining_ticks: usize },
+}
+
+impl StorageTask {
+    pub(crate) fn start(context: Arc<ReplicaContext>) -> io::Result<Self> {
+        // On a full disk, even creating the files can fail. That is not fatal, because `try_join` loads the log again.
+        if let Err(error) = context.log.load(&context.config, &*context.environment)
+            && !matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+        {
+            return Err(error);
+        }
+        let mut task = Self { context, participation: Participation::Withdrawn { remaining_ticks: 0 } };
+        task.try_join();
+        Ok(task)
+    }
+
+    pub(crate) async fn run(mut self) {
+        // Start with an empty inbox, so that a new group begins its election without waiting for a tick.
+        let mut inbox = StorageInbox::default();
+        while !inbox.is_closed {
+            self.process_inbox(inbox);
+            inbox = self.context.inbox.wait_for(StorageInbox::take).await;
+        }
+    }
+
+    fn process_inbox(&mut self, inbox: StorageInbox) {
+        match &mut self.participation {
+            Participation::Active(node) => {
+                if let Err(reason) = node.process_inbox(inbox) {
+                    node.step_down(reason.clone());
+                    self.withdraw(&reason);
+                }
+            }
+            Participation::Withdrawn { .. } if !inbox.has_tick => {}
+            Participation::Withdrawn { remaining_ticks: 0 } => self.try_join(),
+            Participation::Withdrawn { remaining_ticks } => *remaining_ticks -= 1,
+        }
+    }
+
+    fn try_join(&mut self) {
+        match self.open_store() {
+            Ok(store) => {
+                tracing::info!(replica = self.context.config.id, "joined the Raft group");
+                self.participation = Participation::Active(Box::new(RaftNode::new(self.context.clone(), store)));
+                self.publish_status(None);
+            }
+            Err(error) => self.withdraw(&error),
+        }
+    }
+
+    fn open_store(&self) -> io::Result<LogStore> {
+        let ReplicaContext { config, environment, log, .. } = &*self.context;
+        log.load(config, &**environment)?;
+        // Open the store first: it truncates unsynced writes, which may free the space that the probe needs.
+        let store = LogStore::open(log.clone(), config)?;
+        let probe = environment.open(PROBE_FILE)?;
+        let write_result = probe.append(&vec![0; PROBE_BYTES]);
+        write_result.and(probe.truncate(0))?;
+        Ok(store)
+    }
+
+    fn withdraw(&mut self, reason: &io::Error) {
+        self.participation = Participation::Withdrawn { remaining_ticks: REJOIN_BACKOFF_TICKS };
+        let reason = reason.to_string();
+        if self.context.status.borrow().error.as_ref() != Some(&reason) {
+            tracing::info!(replica = self.context.config.id, reason, "withdrew from the Raft group");
+        }
+        self.publish_status(Some(reason));
+    }
+
+    fn publish_status(&self, error: Option<String>) {
+        let (term, committed) = self.context.log.term_and_committed();
+        self.context.publish(|status| {
+            status.term = term;
+            status.leader = None;
+            status.committed = committed;
+            status.error = error;
+        });
+    }
+}
+
+impl Drop for StorageTask {
+    fn drop(&mut self) {
+        if let Participation::Active(node) = &mut self.participation {
+            node.revoke(Arc::new(io::Error::other("the replica has stopped")));
+        }
+        self.context.publish(|status| status.leader = None);
+    }
+}

@@ -1,0 +1,98 @@
+//! Collects the timeline events that annotate the attempts, such as wait reasons and host outages.
+//!
+//! Titan 0.1.0 did not record these events.
+
+use titan_collections::SortedMap;
+use titan_manager::HostId;
+use titan_manager::journal::TimelineEvent;
+
+/// Times are Unix milliseconds.
+#[derive(Debug, Default)]
+pub(super) struct TimelineAnnotations {
+    /// The reasons why tasks were waiting. Each list applies from its timestamp until the next one.
+    pub(super) wait_reasons: Vec<(u64, Vec<String>)>,
+    pub(super) outages: Vec<HostOutage>,
+    /// The host and start time of each speculative attempt.
+    pub(super) speculative_attempts: Vec<(HostId, u64)>,
+    /// The highest slot count that each host joined with.
+    pub(super) max_slots: SortedMap<HostId, u32>,
+    /// The reason and start time of each outage that has not ended yet.
+    open_outages: SortedMap<HostId, (&'static str, u64)>,
+}
+
+/// A period during which a host was disconnected or quarantined.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct HostOutage {
+    pub(super) host: HostId,
+    pub(super) reason: &'static str,
+    pub(super) start_ms: u64,
+    pub(super) end_ms: u64,
+}
+
+impl TimelineAnnotations {
+    pub(super) fn add(&mut self, event: TimelineEvent, at_ms: u64) {
+        match event {
+            TimelineEvent::WaitReasons(reasons) => self.wait_reasons.push((at_ms, reasons)),
+            TimelineEvent::HostUnreachable(host) => drop(self.open_outages.insert(host, ("was disconnected", at_ms))),
+            TimelineEvent::HostQuarantined(host) => {
+                self.open_outages.insert(host, ("was quarantined", at_ms));
+            }
+            TimelineEvent::HostAvailable(host) => {
+                let outage = self.open_outages.remove(&host);
+                self.outages.extend(outage.map(|(reason, start_ms)| HostOutage {
+                    host,
+                    reason,
+                    start_ms,
+                    end_ms: at_ms,
+                }));
+            }
+            TimelineEvent::SpeculativeAttempt(host) => self.speculative_attempts.push((host, at_ms)),
+            TimelineEvent::HostJoined { host, slots } => {
+                let max_slots = self.max_slots.entry(host).or_default();
+                *max_slots = slots.max(*max_slots);
+            }
+            TimelineEvent::BytesTransferred { .. }
+            | TimelineEvent::AttemptWasted { .. }
+            | TimelineEvent::AttemptOrphaned { .. }
+            | TimelineEvent::FilesRetained { .. }
+            | TimelineEvent::StrayProcesses { .. }
+            | TimelineEvent::Warning { .. } => {}
+        }
+    }
+
+    /// Ends the current wait and all open outages. Called at the end of each manager run and of the journal.
+    pub(super) fn close(&mut self, at_ms: u64) {
+        if self.wait_reasons.last().is_some_and(|(_, reasons)| !reasons.is_empty()) {
+            self.wait_reasons.push((at_ms, Vec::new()));
+        }
+        let open_outages = std::mem::take(&mut self.open_outages);
+        self.outages.extend(open_outages.into_iter().map(|(host, (reason, start_ms))| HostOutage {
+            host,
+            reason,
+            start_ms,
+            end_ms: at_ms.max(start_ms),
+        }));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn close_ends_open_waits_and_outages() {
+        let mut annotations = TimelineAnnotations::default();
+        let host = HostId(1);
+        let reasons = vec!["b waits for a".to_owned()];
+        annotations.add(TimelineEvent::WaitReasons(reasons.clone()), 10);
+        annotations.add(TimelineEvent::HostUnreachable(host), 20);
+        annotations.close(30);
+        annotations.add(TimelineEvent::HostQuarantined(host), 50);
+        annotations.add(TimelineEvent::HostAvailable(host), 60);
+        annotations.close(70);
+        assert_eq!(annotations.wait_reasons, [(10, reasons), (30, vec![])]);
+        let spans: Vec<(u64, u64)> =
+            annotations.outages.iter().map(|outage| (outage.start_ms, outage.end_ms)).collect();
+        assert_eq!(spans, [(20, 30), (50, 60)]);
+    }
+}

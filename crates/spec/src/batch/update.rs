@@ -1,0 +1,155 @@
+//! Updates to a running batch: added hosts, and services that are redefined by reloading the batch file.
+
+use serde::{Deserialize, Serialize};
+use titan_collections::SortedSet;
+use titan_config::cluster::Host;
+use titan_manager::journal::{AddedHost, RecoveredState};
+use titan_proto::id::JobId;
+
+use super::Batch;
+use super::job::Job;
+use super::service::fixed_port_resources;
+
+/// A new definition for a running service.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct ServiceUpdate {
+    /// The service's ID in the running batch.
+    pub job: JobId,
+    /// The new definition.
+    pub service: Job,
+}
+
+/// A difference that cannot be applied to a running batch. The variants hold the name of the job.
+#[derive(Debug, thiserror::Error)]
+pub enum ServiceUpdateError {
+    #[error("'{0}' is not a service; only services can be updated in a running batch")]
+    NotAService(String),
+    #[error("cannot add service '{0}' to a running batch")]
+    Added(String),
+    #[error("cannot remove service '{0}' from a running batch")]
+    Removed(String),
+    #[error("cannot change the {property} of '{name}' while it is running")]
+    Immutable { name: String, property: &'static str },
+}
+
+impl Batch {
+    /// Returns the jobs whose output files may be needed by downstream jobs.
+    pub fn jobs_with_consumed_outputs(&self) -> SortedSet<JobId> {
+        let upstream_jobs = self.jobs.iter().flat_map(|job| &job.dependencies).map(|dependency| dependency.job);
+        upstream_jobs.filter(|job| self.jobs[job.0 as usize].has_output_files()).collect()
+    }
+
+    /// Returns `true` if any job has shared inputs that its dependencies may modify.
+    pub fn has_downstream_shared_inputs(&self) -> bool {
+        self.jobs.iter().any(|job| job.has_shared_inputs() && !job.dependencies.is_empty())
+    }
+
+    pub fn has_checkpoints(&self) -> bool {
+        self.jobs.iter().any(|job| job.checkpoint.is_some())
+    }
+
+    /// Returns `true` if any job runs even when one of its dependencies has failed.
+    pub fn continues_after_failures(&self) -> bool {
+        self.jobs.iter().flat_map(|job| &job.dependencies).any(|dependency| dependency.allows_failure)
+    }
+
+    /// Adds the hosts that the user added while the batch was running, skipping names that are already in the cluster.
+    pub fn add_hosts(&mut self, added_hosts: &[AddedHost]) {
+        for host in added_hosts.iter().rev().filter_map(|added| serde_json::from_slice::<Host>(&added.settings).ok()) {
+            if self.cluster.find_host(&host.name).is_none() {
+                self.cluster.hosts.push(host);
+            }
+        }
+    }
+
+    /// Applies the updates recorded in the journal: the added hosts, and the latest definition of each service.
+    pub fn apply_updates(&mut self, recovered: &RecoveredState) {
+        self.add_hosts(&recovered.added_hosts);
+        for (job_id, serialized) in &recovered.updated_services {
+            if let (Some(job), Ok(service)) = (self.jobs.get_mut(job_id.0 as usize), serde_json::from_slice(serialized))
+            {
+                *job = service;
+            }
+        }
+    }
+}
+
+/// Matches the services of a running batch with those of its reloaded batch file, and returns an update for each.
+pub fn diff_services(running: &[Job], reloaded: &[Job]) -> Result<Vec<ServiceUpdate>, ServiceUpdateError> {
+    let find_by_name = |jobs: &[Job], name: &str| jobs.iter().position(|job| job.name == name);
+    if let Some(job) = running.iter().chain(reloaded).find(|job| job.service.is_none()) {
+        return Err(ServiceUpdateError::NotAService(job.name.clone()));
+    }
+    if let Some(new) = reloaded.iter().find(|job| find_by_name(running, &job.name).is_none()) {
+        return Err(ServiceUpdateError::Added(new.name.clone()));
+    }
+    let build_update = |(job_index, old): (usize, &Job)| {
+        let Some(index) = find_by_name(reloaded, &old.name) else {
+            return Err(ServiceUpdateError::Removed(old.name.clone()));
+        };
+        let dependency_names = |jobs: &[Job], job: &Job| -> Vec<String> {
+            let mut names: Vec<String> =
+                job.dependencies.iter().map(|dependency| jobs[dependency.job.0 as usize].name.clone()).collect();
+            titan_collections::sort(&mut names);
+            names
+        };
+        let new = &reloaded[index];
+        let ports = |job: &Job| job.service.iter().flat_map(fixed_port_resources).collect::<Vec<_>>();
+        let property_changes = [
+            ("replicas", new.values != old.values),
+            ("resources and labels", new.request != old.request),
+            ("outputs", new.outputs != old.outputs),
+            ("fixed ports", ports(new) != ports(old)),
+            ("dependencies", dependency_names(reloaded, new) != dependency_names(running, old)),
+        ];
+        if let Some((property, _)) = property_changes.into_iter().find(|(_, differs)| *differs) {
+            return Err(ServiceUpdateError::Immutable { name: old.name.clone(), property });
+        }
+        Ok(ServiceUpdate {
+            job: JobId(job_index as u32),
+            service: Job { dependencies: old.dependencies.clone(), ..new.clone() },
+        })
+    };
+    running.iter().enumerate().map(build_update).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::batch::service::{ProbeSpec, ServiceSettings};
+    use std::time::Duration;
+
+    fn service(name: &str, setup: &str) -> Job {
+        let service = ServiceSettings {
+            ports: Vec::new(),
+            min_ready: 1,
+            readiness_probe: ProbeSpec::Started,
+            ready_timeout: Duration::ZERO,
+            liveness: None,
+            stop_signal: 15,
+            stop_timeout: Duration::ZERO,
+            is_stateful: false,
+        };
+        Job { name: name.to_owned(), setup: Some(setup.into()), service: Some(service), ..Job::default() }
+    }
+
+    #[test]
+    fn diff_matches_services_by_name_and_rejects_unsupported_changes() {
+        let running = [service("db", "1"), service("web", "1")];
+        let updates = diff_services(&running, &[service("web", "2"), service("db", "1")]).unwrap();
+        assert_eq!(
+            updates.iter().map(|update| update.service.setup.clone().unwrap()).collect::<Vec<_>>(),
+            [b"1", b"2"]
+        );
+        let error_message = |reloaded: &[Job]| diff_services(&running, reloaded).unwrap_err().to_string();
+        assert_eq!(error_message(&running[..1]), "cannot remove service 'web' from a running batch");
+        assert_eq!(error_message(&[service("x", "1")]), "cannot add service 'x' to a running batch");
+        let mut with_more_cpus = running.clone();
+        with_more_cpus[1].request.cpus = 2;
+        assert_eq!(
+            error_message(&with_more_cpus),
+            "cannot change the resources and labels of 'web' while it is running"
+        );
+        assert!(error_message(&[Job::default()]).contains("is not a service"));
+    }
+}

@@ -1,0 +1,64 @@
+//! The marker file of a finished batch. It lets readers get the outcome without replaying the journal.
+
+use std::path::Path;
+use std::{fs, io};
+
+use serde::{Deserialize, Serialize};
+use titan_manager::BatchCompletion;
+
+pub(super) const END_MARKER_FILE: &str = "ended";
+
+/// The lifecycle state of a batch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BatchLifecycle {
+    /// A manager is running the batch.
+    Running,
+    /// No manager is running the batch, but it can be resumed.
+    Interrupted,
+    Completed,
+    Failed,
+    Cancelled,
+}
+
+impl BatchLifecycle {
+    /// Returns the state's name as shown in text and JSON output.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Running => "RUNNING",
+            Self::Interrupted => "INTERRUPTED",
+            Self::Completed => "COMPLETED",
+            Self::Failed => "FAILED",
+            Self::Cancelled => "CANCELLED",
+        }
+    }
+}
+
+/// The contents of the marker file.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EndMarker {
+    pub state: BatchLifecycle,
+    #[serde(rename = "verdict")]
+    pub completion: BatchCompletion,
+    pub exit_code: u8,
+    /// When the batch finished, in Unix milliseconds.
+    pub at_ms: u64,
+}
+
+impl EndMarker {
+    pub(super) fn write(&self, batch_dir: &Path) -> io::Result<()> {
+        super::write_private_file(
+            &batch_dir.join(END_MARKER_FILE),
+            &serde_json::to_vec(self).map_err(io::Error::other)?,
+        )
+    }
+
+    /// Reads the marker. Returns `None` if the batch has not finished.
+    pub fn read(batch_dir: &Path) -> Option<Self> {
+        super::read_json(&batch_dir.join(END_MARKER_FILE))
+    }
+}
+
+/// Removes the marker when a batch is resumed.
+pub(super) fn remove(batch_dir: &Path) {
+    let _ = fs::remove_file(batch_dir.join(END_MARKER_FILE));
+}

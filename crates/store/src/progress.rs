@@ -1,0 +1,185 @@
+//! A snapshot of a running batch's progress, written periodically for other processes to read. It is informational: no
+//! scheduling decision depends on it.
+
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+use std::{fs, io};
+
+use serde::{Deserialize, Serialize};
+use titan_manager::HostId;
+use titan_manager::journal::{HostTraffic, JournalEntry, TimelineEvent};
+use titan_proto::id::{AttemptId, JobId, TaskId};
+
+use super::end_marker::EndMarker;
+
+const PROGRESS_FILE: &str = "live.json";
+/// A larger progress file is ignored.
+const MAX_FILE_BYTES: u64 = 16 << 20;
+
+/// A snapshot of a batch's progress.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct BatchProgress {
+    pub total: u64,
+    /// Whether more tasks may still be added, so that `total` is not final.
+    pub is_growing: bool,
+    pub scheduled: u64,
+    pub running: u64,
+    pub completed: u64,
+    pub failed: u64,
+    pub cancelled: u64,
+    pub retries: u64,
+    /// Time since the batch was started or resumed.
+    #[serde(rename = "seconds")]
+    pub elapsed_seconds: f64,
+    /// Lower and upper estimates of the remaining time, if available.
+    #[serde(rename = "left", default, skip_serializing_if = "Option::is_none")]
+    pub eta_seconds: Option<[f64; 2]>,
+    pub workers: Vec<WorkerProgress>,
+    /// The replicas of the batch's services.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub services: Vec<ServiceReplicaProgress>,
+    /// The tails of the service logs, for clients that cannot read the log files directly.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub logs: Vec<ServiceLogTail>,
+    /// Why tasks are waiting, one phrase per reason.
+    #[serde(rename = "waits")]
+    pub wait_reasons: Vec<String>,
+    /// Why the batch currently cannot finish, including how long that will last and how to avoid it. Also listed in
+    /// `wait_reasons`.
+    #[serde(rename = "blocked", default, skip_serializing_if = "Option::is_none")]
+    pub blocked_reason: Option<String>,
+    /// The state of the Raft group, if the batch is detached.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<RaftGroupProgress>,
+    pub failures: Vec<FailureSummary>,
+    /// The outcome of a finished batch whose results are still on its hosts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub end: Option<EndMarker>,
+}
+
+/// The state of a detached batch's manager replicas.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RaftGroupProgress {
+    pub leader: Option<String>,
+    pub has_quorum: bool,
+    /// The replicas that are not participating, as (name, reason) pairs.
+    #[serde(rename = "missing")]
+    pub unavailable: Vec<(String, String)>,
+}
+
+/// The state of a host and the tasks that it is running.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct WorkerProgress {
+    pub host: String,
+    pub state: String,
+    pub completed: u64,
+    /// Number of failures on this host that were not caused by a task.
+    #[serde(default)]
+    pub faults: u64,
+    /// Bytes sent to and received from the host.
+    #[serde(default)]
+    pub traffic: HostTraffic,
+    pub reason: Option<String>,
+    pub running: Vec<TaskProgress>,
+}
+
+/// The state of one replica of a service.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct ServiceReplicaProgress {
+    /// Name of the service.
+    pub service: String,
+    /// The replica's number, starting at 1.
+    pub replica: u32,
+    /// `ready`, or the state of the replica's task.
+    pub state: String,
+    pub host: Option<String>,
+    /// The replica's address, if it is ready.
+    #[serde(rename = "at")]
+    pub address: Option<String>,
+    pub restarts: u32,
+    /// The reason for the last failure. `None` while the replica is ready.
+    #[serde(default)]
+    pub failure: Option<String>,
+}
+
+/// The most recent output of a service replica.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct ServiceLogTail {
+    pub job: u32,
+    pub task: u32,
+    /// Length of the current log file. It only grows until the log is rotated.
+    pub bytes: u64,
+    /// The last bytes of the log. Invalid UTF-8 is replaced with question marks.
+    #[serde(rename = "end")]
+    pub tail: String,
+}
+
+/// A running attempt of a task.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct TaskProgress {
+    pub job: u32,
+    pub task: u32,
+    /// The task's display name.
+    pub label: String,
+    pub attempt: String,
+    /// How long the task has been running.
+    #[serde(rename = "seconds")]
+    pub elapsed_seconds: f64,
+}
+
+/// A group of tasks that failed for the same reason.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct FailureSummary {
+    pub reason: String,
+    pub state: String,
+    pub count: u64,
+    /// The labels of the first few tasks in the group.
+    pub tasks: Vec<String>,
+}
+
+impl BatchProgress {
+    /// Atomically replaces the progress file in the batch directory.
+    pub fn write(&self, batch_dir: &Path) -> io::Result<()> {
+        let temp_path = batch_dir.join(format!("{PROGRESS_FILE}.new"));
+        let json = serde_json::to_vec(self).map_err(io::Error::other)?;
+        super::write_private_file(&temp_path, &json).and_then(|()| fs::rename(&temp_path, progress_path(batch_dir)))
+    }
+
+    /// Reads the latest snapshot, if there is one.
+    pub fn read(batch_dir: &Path) -> Option<Self> {
+        let path = progress_path(batch_dir);
+        let is_within_limit = fs::metadata(&path).is_ok_and(|metadata| metadata.len() <= MAX_FILE_BYTES);
+        is_within_limit.then(|| super::read_json(&path))?
+    }
+
+    /// Returns a journal entry for each attempt that was running in the last snapshot written by a killed process.
+    /// `hosts` lists the batch's host names in ID order.
+    pub fn orphaned_attempt_entries(batch_dir: &Path, hosts: &[String]) -> Vec<JournalEntry> {
+        let modified = fs::metadata(progress_path(batch_dir)).and_then(|metadata| metadata.modified()).ok();
+        let at_ms =
+            modified.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok()).map(|time| time.as_millis());
+        let (Some(at_ms), Some(progress)) = (at_ms, Self::read(batch_dir)) else { return Vec::new() };
+        let to_entry = |worker: &WorkerProgress, task: &TaskProgress| {
+            let event = TimelineEvent::AttemptOrphaned {
+                task: TaskId { job: JobId(task.job), index: task.task },
+                attempt: AttemptId::parse(&task.attempt)?,
+                host: HostId(hosts.iter().position(|host| *host == worker.host)? as u32),
+                ran_ms: (task.elapsed_seconds * 1e3) as u64,
+            };
+            Some(JournalEntry::Timeline { event, at_ms: at_ms as u64 })
+        };
+        let worker_entries = |worker: &WorkerProgress| -> Vec<JournalEntry> {
+            worker.running.iter().filter_map(|task| to_entry(worker, task)).collect()
+        };
+        progress.workers.iter().flat_map(worker_entries).collect()
+    }
+
+    /// Removes the progress file once no process is running the batch.
+    pub fn remove(batch_dir: &Path) {
+        let _ = fs::remove_file(progress_path(batch_dir));
+    }
+}
+
+fn progress_path(batch_dir: &Path) -> PathBuf {
+    batch_dir.join(PROGRESS_FILE)
+}

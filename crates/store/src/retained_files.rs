@@ -1,0 +1,134 @@
+//! Reads from the journal which task files were not downloaded and are still retained on the hosts.
+
+use std::path::Path;
+
+use sha2::{Digest, Sha256};
+use titan_collections::{SortedMap, SortedSet};
+use titan_config::Error;
+use titan_manager::journal::{JobName, JournalEntry, TimelineEvent, WasteReason};
+use titan_manager::{ManagerRecord, TaskLifecycle};
+use titan_proto::id::{AttemptId, JobId, TaskId};
+use titan_proto::message::RetainedFiles;
+use titan_spec::batch::Job;
+
+use super::view;
+
+/// Returns the key under which hosts retain a batch's files. The key is a hash, so it does not reveal the batch's
+/// secret.
+pub fn retention_key(secret: u64) -> u64 {
+    let hash = Sha256::new().chain_update("kept").chain_update(secret.to_le_bytes()).finalize();
+    u64::from_le_bytes(*hash.first_chunk().expect("a SHA-256 hash has at least 8 bytes"))
+}
+
+/// Returns a task's label for use in file names: `BATCH-NUMBER`, or `BATCH-JOB-NUMBER` if the batch has several jobs.
+pub fn file_label(batch_id: &str, jobs: &[JobName], task: TaskId) -> String {
+    let label = view::task_label(jobs, task);
+    // The tasks of a kernel run share one output, so drop the "(2 of 4)" suffix.
+    let run_label =
+        label.strip_suffix(')').and_then(|label| label.rsplit_once(" (")).map_or(&*label, |(run_label, _)| run_label);
+    format!("{batch_id}-{}", run_label.replace([' ', '/'], "-"))
+}
+
+/// The retained files that hosts have reported. A host that lost its connection may have unreported ones.
+#[derive(Debug, Default)]
+pub struct RetainedFileIndex {
+    pub jobs: Vec<JobName>,
+    /// Each report, with the name of its host.
+    pub reports: Vec<(String, RetainedFiles)>,
+    /// The attempt that completed each task.
+    completing_attempts: SortedMap<TaskId, Option<AttemptId>>,
+    /// The attempt whose outputs were last received, for each task.
+    pub received_attempts: SortedMap<TaskId, AttemptId>,
+    /// Tasks that had an attempt on an agent that was lost. Such an attempt may have left unreported files.
+    lost_tasks: SortedSet<TaskId>,
+    /// Jobs that use checkpoints. Each of their attempts continues the previous one, so no attempt is superseded.
+    checkpointed_jobs: SortedSet<JobId>,
+}
+
+/// Totals over a set of retained files.
+#[derive(Debug, Default, Clone, PartialEq, Eq)]
+pub struct RetainedFileTotals {
+    pub tasks: u64,
+    pub files: u64,
+    pub bytes: u64,
+    pub hosts: SortedSet<String>,
+    /// The path of one large file, to show as an example.
+    pub example_path: String,
+}
+
+impl RetainedFileIndex {
+    pub fn read(batch_dir: &Path) -> Result<Self, Error> {
+        let mut index = Self::default();
+        let mut host_names = Vec::new();
+        // An agent resends its recent reports to a new manager, so deduplicate them by attempt.
+        let mut reported_attempts = SortedSet::new();
+        view::read_journal(batch_dir, |entry| match entry {
+            JournalEntry::ManagerStarted { hosts, jobs, .. } => (host_names, index.jobs) = (hosts, jobs),
+            JournalEntry::HostAdded(host) => drop(host.add_to(&mut host_names)),
+            JournalEntry::Timeline { event: TimelineEvent::FilesRetained { host, files }, .. }
+                if reported_attempts.insert(files.attempt) =>
+            {
+                index.reports.push((host_names.get(host.0 as usize).cloned().unwrap_or_default(), files));
+            }
+            JournalEntry::Manager { record: ManagerRecord::TaskFinished { outcome, .. }, .. }
+                if outcome.state == TaskLifecycle::Completed =>
+            {
+                index.completing_attempts.insert(outcome.task, outcome.attempt);
+            }
+            JournalEntry::Manager { record: ManagerRecord::ResultAccepted(accepted), .. } => {
+                index.received_attempts.insert(accepted.task, accepted.attempt);
+            }
+            JournalEntry::Timeline {
+                event: TimelineEvent::AttemptWasted { task, reason: WasteReason::Lost, .. },
+                ..
+            } => drop(index.lost_tasks.insert(task)),
+            _ => {}
+        })?;
+        Ok(index)
+    }
+
+    /// Records which of the batch's jobs use checkpoints.
+    #[must_use]
+    pub fn with_checkpointed_jobs(self, jobs: &[Job]) -> Self {
+        let jobs = jobs.iter().zip((0..).map(JobId)).filter(|(job, _)| job.checkpoint.is_some());
+        Self { checkpointed_jobs: jobs.map(|(_, id)| id).collect(), ..self }
+    }
+
+    fn was_completed_by_another_attempt(&self, task: TaskId, attempt: AttemptId) -> bool {
+        self.completing_attempts.get(&task).is_some_and(|completing_attempt| *completing_attempt != Some(attempt))
+    }
+
+    /// Returns `true` if another attempt has completed the task from scratch, which makes this attempt's files
+    /// obsolete.
+    pub fn is_superseded(&self, task: TaskId, attempt: AttemptId) -> bool {
+        self.was_completed_by_another_attempt(task, attempt) && !self.checkpointed_jobs.contains(&task.job)
+    }
+
+    /// Returns the number of completed, checkpointed tasks whose earlier attempts may have left files on a host.
+    pub fn resumed_task_count(&self) -> u64 {
+        let reported = self
+            .reports
+            .iter()
+            .filter(|(_, report)| self.was_completed_by_another_attempt(report.task, report.attempt));
+        let lost = self.lost_tasks.iter().filter(|task| self.completing_attempts.contains_key(task));
+        let tasks = reported
+            .map(|(_, report)| &report.task)
+            .chain(lost)
+            .filter(|task| self.checkpointed_jobs.contains(&task.job));
+        tasks.collect::<SortedSet<_>>().len() as u64
+    }
+
+    /// Sums the files of all attempts that are not superseded, on the hosts whose names `is_selected` accepts.
+    pub fn totals(&self, is_selected: impl Fn(&str) -> bool) -> RetainedFileTotals {
+        let reports = self.reports.iter().filter(|(host, _)| is_selected(host));
+        let current_reports = || reports.clone().filter(|(_, report)| !self.is_superseded(report.task, report.attempt));
+        let largest = current_reports().min_by_key(|(_, report)| (std::cmp::Reverse(report.bytes), report.task));
+        RetainedFileTotals {
+            tasks: current_reports().map(|(_, report)| report.task).collect::<SortedSet<_>>().len() as u64,
+            files: current_reports().fold(0, |sum, (_, report)| report.files.saturating_add(sum)),
+            bytes: current_reports().fold(0, |sum, (_, report)| report.bytes.saturating_add(sum)),
+            hosts: current_reports().map(|(host, _)| host.clone()).collect(),
+            example_path: largest.map(|(_, report)| report.largest_path.clone()).unwrap_or_default(),
+        }
+    }
+}

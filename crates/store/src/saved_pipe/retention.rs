@@ -1,0 +1,137 @@
+//! Tracks which chunks of a split pipe are still needed, so that the disk space of the others can be freed.
+
+use std::fs::File;
+use std::ops::Range;
+
+use titan_collections::SortedMap;
+use titan_config::values::records::SEPARATOR_DETECTION_BYTES;
+use titan_config::values::split::{InputChunk, format_range};
+
+/// Space is freed in aligned units of this size. The file system might zero a smaller range without creating a
+/// detectable hole.
+const HOLE_ALIGNMENT_BYTES: u64 = 1 << 20;
+/// Maximum total size of the failed chunks that are retained for a retry. `grep` fails on every chunk without a match,
+/// so it would otherwise retain most of its input.
+const MAX_FAILED_BYTES: u64 = 1 << 30;
+/// Maximum number of byte ranges listed in a message.
+const MAX_LISTED_RANGES: usize = 8;
+
+/// Tracks the chunks whose data must stay on disk.
+#[derive(Debug, Default)]
+pub(super) struct ChunkRetention {
+    /// Maps the start offset of each chunk that has not completed to its end offset.
+    needed_chunks: SortedMap<u64, u64>,
+    header_bytes: u64,
+    next_chunk_offset: u64,
+    failed_bytes: u64,
+}
+
+impl ChunkRetention {
+    /// Rebuilds the state from the last chunk in the journal and the chunks that have not completed.
+    pub(super) fn restore(last: Option<&InputChunk>, unfinished: impl Iterator<Item = InputChunk>) -> Self {
+        let (header_bytes, next_chunk_offset) = last.map_or((0, 0), |last| (last.header_bytes, last.body.end));
+        let needed_chunks = unfinished.map(|chunk| (chunk.body.start, chunk.body.end)).collect();
+        Self { needed_chunks, header_bytes, next_chunk_offset, failed_bytes: 0 }
+    }
+
+    pub(super) fn add(&mut self, InputChunk { header_bytes, body }: &InputChunk) {
+        self.needed_chunks.insert(body.start, body.end);
+        self.header_bytes = *header_bytes;
+        self.next_chunk_offset = body.end;
+    }
+
+    /// Records that a chunk's task has completed or failed. Returns the byte range that can now be freed.
+    pub(super) fn finish(&mut self, body: &Range<u64>, has_failed: bool) -> Range<u64> {
+        if has_failed && self.failed_bytes + (body.end - body.start) <= MAX_FAILED_BYTES {
+            self.failed_bytes += body.end - body.start;
+            return 0..0;
+        }
+        self.needed_chunks.remove(&body.start);
+        let free_from = self.needed_chunks.range(..body.start).next_back().map_or(self.header_bytes, |(_, end)| *end);
+        let free_to = self.needed_chunks.range(body.start..).next().map_or(self.next_chunk_offset, |(start, _)| *start);
+        let round_down = |offset: u64| offset - offset % HOLE_ALIGNMENT_BYTES;
+        let start = free_from
+            .max(SEPARATOR_DETECTION_BYTES as u64)
+            .next_multiple_of(HOLE_ALIGNMENT_BYTES)
+            .max(round_down(body.start));
+        start..round_down(free_to).min(body.end.next_multiple_of(HOLE_ALIGNMENT_BYTES)).max(start)
+    }
+
+    /// Describes the byte ranges that no task has processed successfully. The last range is open-ended.
+    pub(super) fn describe_unprocessed(&self) -> String {
+        let mut ranges: Vec<Range<u64>> = Vec::new();
+        for (&start, &end) in self.needed_chunks.iter().chain([(&self.next_chunk_offset, &u64::MAX)]) {
+            match ranges.last_mut() {
+                Some(last) if last.end == start => last.end = end,
+                _ => ranges.push(start..end),
+            }
+        }
+        let rest = format!("everything from byte {}", ranges.pop().map_or(0, |rest| rest.start) + 1);
+        let mut labels: Vec<String> = ranges.iter().take(MAX_LISTED_RANGES).map(format_range).collect();
+        labels.extend((ranges.len() > labels.len()).then(|| format!("{} more ranges", ranges.len() - labels.len())));
+        if labels.is_empty() { rest } else { format!("bytes {}, and {rest}", labels.join(", ")) }
+    }
+}
+
+/// Returns `true` if part of `range` has been freed from the saved input, and would read as zeros.
+pub fn overlaps_hole(file: &File, range: &Range<u64>) -> bool {
+    let hole = rustix::fs::seek(file, rustix::fs::SeekFrom::Hole(range.start));
+    hole.is_ok_and(|hole| hole < range.end)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const TASK_FAILED: bool = true;
+    const TASK_COMPLETED: bool = false;
+
+    fn retention_with_chunks(lengths: &[u64]) -> (ChunkRetention, Vec<Range<u64>>) {
+        let mut retention = ChunkRetention::default();
+        let mut bodies = Vec::new();
+        let mut start = 10;
+        for length in lengths {
+            bodies.push(start..start + length);
+            retention.add(&InputChunk { header_bytes: 10, body: start..start + length });
+            start += length;
+        }
+        (retention, bodies)
+    }
+
+    #[test]
+    fn unprocessed_bytes_are_listed_as_merged_ranges() {
+        let (mut retention, bodies) = retention_with_chunks(&[10; 5]);
+        assert_eq!(retention.describe_unprocessed(), "everything from byte 11");
+        retention.finish(&bodies[0], TASK_FAILED);
+        retention.finish(&bodies[2], TASK_COMPLETED);
+        assert_eq!(retention.describe_unprocessed(), "bytes 11-30, and everything from byte 41");
+    }
+
+    #[test]
+    fn failed_chunks_are_retained_up_to_limit() {
+        let (mut retention, bodies) = retention_with_chunks(&[MAX_FAILED_BYTES, 3 * HOLE_ALIGNMENT_BYTES]);
+        assert!(retention.finish(&bodies[0], TASK_FAILED).is_empty());
+        assert!(!retention.finish(&bodies[1], TASK_FAILED).is_empty());
+    }
+
+    proptest! {
+        #[test]
+        fn all_space_is_freed_but_never_while_needed(
+            (lengths, order) in prop::collection::vec(1..3 * HOLE_ALIGNMENT_BYTES, 1..12)
+                .prop_flat_map(|lengths| (Just(lengths.clone()), Just(Vec::from_iter(0..lengths.len())).prop_shuffle())),
+        ) {
+            let (mut retention, bodies) = retention_with_chunks(&lengths);
+            let mut freed_bytes = 0;
+            for (step, index) in order.iter().enumerate() {
+                let freed = retention.finish(&bodies[*index], TASK_COMPLETED);
+                freed_bytes += freed.end - freed.start;
+                for needed in order[step + 1..].iter().map(|index| &bodies[*index]).chain([&(0..10)]) {
+                    prop_assert!(freed.is_empty() || freed.end <= needed.start || needed.end <= freed.start);
+                }
+            }
+            prop_assert_eq!(freed_bytes / HOLE_ALIGNMENT_BYTES, (retention.next_chunk_offset / HOLE_ALIGNMENT_BYTES).saturating_sub(1));
+        }
+    }
+}

@@ -1,0 +1,65 @@
+//! Requests to stop a batch before its tasks have finished.
+
+use std::future;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use rustix::process::Signal;
+use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc;
+
+/// Set once this process has received a termination signal.
+static SIGNAL_RECEIVED: AtomicBool = AtomicBool::new(false);
+
+/// Records that this process has received a termination signal. The signal may also have killed the writer of an input
+/// pipe, so EOF on that pipe no longer proves that the input is complete.
+pub fn record_signal() {
+    SIGNAL_RECEIVED.store(true, Ordering::Relaxed);
+}
+
+/// Returns `true` if this process has received a termination signal.
+pub fn signal_received() -> bool {
+    SIGNAL_RECEIVED.load(Ordering::Relaxed)
+}
+
+/// The reason for stopping a batch early: a signal or an event within the process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ShutdownReason {
+    Hangup,
+    Interrupt,
+    Terminate,
+    /// The program that runs the batch no longer wants its results.
+    Dropped,
+    /// One of Titan's threads panicked.
+    Bug,
+}
+
+impl ShutdownReason {
+    pub fn signal(self) -> Option<Signal> {
+        match self {
+            Self::Hangup => Some(Signal::HUP),
+            Self::Interrupt => Some(Signal::INT),
+            Self::Terminate => Some(Signal::TERM),
+            Self::Dropped | Self::Bug => None,
+        }
+    }
+}
+
+/// Receives requests to stop a batch early.
+#[derive(Debug)]
+pub struct ShutdownReceiver(mpsc::UnboundedReceiver<ShutdownReason>);
+
+impl ShutdownReceiver {
+    /// Creates a channel for shutdown requests.
+    pub fn channel() -> (mpsc::UnboundedSender<ShutdownReason>, Self) {
+        let (sender, receiver) = mpsc::unbounded_channel();
+        (sender, Self(receiver))
+    }
+
+    /// Waits for the next request. Never completes if all senders have been dropped.
+    pub async fn next(&mut self) -> ShutdownReason {
+        match self.0.recv().await {
+            Some(reason) => reason,
+            None => future::pending().await,
+        }
+    }
+}

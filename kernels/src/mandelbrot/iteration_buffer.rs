@@ -1,0 +1,311 @@
+//! Stores the smooth iteration counts of a tile, so that the tile can be recolored without iterating again.
+//!
+//! Coloring uses the same code as for still images. The encoding is little-endian and has three sections:
+//!
+//! 1. The minimum count (u32).
+//! 2. Each sample's count as an offset from the minimum. All offsets take 1, 2 or 4 bytes, depending on the largest.
+//! 3. Each sample's residual (u16): its smooth count minus its integer count.
+//!
+//! A tile that is entirely inside the set has an empty encoding.
+
+use std::sync::Arc;
+
+use super::coloring::ColorOptions;
+use super::escape::{Painter, PixelBatch, SMOOTH_BAILOUT_SQUARED};
+use super::grid::{ComplexPoint, Rect};
+use super::palettes::{ColorMapping, MAX_BATCH_LEN, Palette, PaletteSource, smooth_count};
+use super::params::ImageParams;
+use super::render::TileRenderer;
+use super::supersampling;
+use super::tile::{HEADER_BYTES, RGB_BYTES, TilePainter};
+use super::tiling::Tiling;
+use crate::raster::Size;
+use crate::{CancelFlag, OptionError, PlanRequest};
+
+/// Fixed-point scale of residuals: the number of units per iteration.
+const RESIDUAL_SCALE: f64 = 4096.0;
+/// Added to a stored smooth count to reconstruct the iteration total that a painter expects.
+///
+/// With a final |z|² of [`SMOOTH_BAILOUT_SQUARED`], [`smooth_count`] subtracts exactly this value: log2(log2(65536)) - 5.
+const ITERATION_BIAS: f64 = -1.0;
+/// The final |z|² that is reported to the painter for every stored sample.
+const FINAL_MAGNITUDES: [f64; MAX_BATCH_LEN] = [SMOOTH_BAILOUT_SQUARED; MAX_BATCH_LEN];
+
+/// The smooth iteration counts of a square tile, in row-major order.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct IterationBuffer {
+    /// Width and height in samples.
+    side_samples: u32,
+    /// The iteration limit, which is also the count of samples that did not escape.
+    max_iterations: u32,
+    counts: Vec<u32>,
+    /// Each smooth count minus its integer count, multiplied by [`RESIDUAL_SCALE`].
+    residuals: Vec<u16>,
+}
+
+impl IterationBuffer {
+    /// Creates a buffer in which every sample is initially inside the set.
+    pub(super) fn new(side_samples: u32, max_iterations: u32) -> Self {
+        let sample_count = side_samples as usize * side_samples as usize;
+        Self {
+            side_samples,
+            max_iterations,
+            counts: vec![max_iterations; sample_count],
+            residuals: vec![0; sample_count],
+        }
+    }
+
+    /// Returns the width and height in samples.
+    pub fn side_samples(&self) -> u32 {
+        self.side_samples
+    }
+
+    /// Returns the iteration limit with which the buffer was computed.
+    pub fn max_iterations(&self) -> u32 {
+        self.max_iterations
+    }
+
+    /// Returns the iteration counts of the samples that escaped.
+    pub fn escaped_counts(&self) -> impl Iterator<Item = u32> {
+        self.counts.iter().copied().filter(|&count| count < self.max_iterations)
+    }
+
+    /// Returns true if the buffer can be displayed with the limit `max_iterations` without being recomputed.
+    pub fn is_valid_for_limit(&self, max_iterations: u32) -> bool {
+        max_iterations <= self.max_iterations || self.counts.iter().all(|&count| count < self.max_iterations)
+    }
+
+    /// Returns the size of the samples in memory.
+    pub fn memory_bytes(&self) -> usize {
+        self.counts.len() * (size_of::<u32>() + size_of::<u16>())
+    }
+
+    /// Encodes the buffer as a task result.
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let min_count = self.escaped_counts().min();
+        let max_count = self.escaped_counts().max();
+        let Some((min_count, max_count)) = min_count.zip(max_count) else { return Vec::new() };
+        // Offset 0 is reserved for samples inside the set.
+        let to_offset = |&count: &u32| if count < self.max_iterations { count - min_count + 1 } else { 0 };
+        let offsets = self.counts.iter().map(to_offset);
+        let mut bytes = Vec::with_capacity(size_of::<u32>() + self.memory_bytes());
+        bytes.extend(min_count.to_le_bytes());
+        match max_count - min_count + 1 {
+            0..=0xff => bytes.extend(offsets.map(|offset| offset as u8)),
+            0x100..=0xffff => bytes.extend(offsets.flat_map(|offset| (offset as u16).to_le_bytes())),
+            _ => bytes.extend(offsets.flat_map(u32::to_le_bytes)),
+        }
+        bytes.extend(self.residuals.iter().flat_map(|residual| residual.to_le_bytes()));
+        bytes
+    }
+
+    /// Decodes a task result. Returns `None` if `bytes` is not a buffer of this size.
+    pub fn decode(bytes: &[u8], side_samples: u32, max_iterations: u32) -> Option<Self> {
+        let mut buffer = Self::new(side_samples, max_iterations);
+        if bytes.is_empty() {
+            return Some(buffer);
+        }
+        let (min_count, payload) = bytes.split_first_chunk()?;
+        let min_count = u32::from_le_bytes(*min_count);
+        let sample_count = buffer.counts.len();
+        let (offsets, residuals) = payload.split_at(payload.len().checked_sub(sample_count * size_of::<u16>())?);
+        buffer
+            .residuals
+            .iter_mut()
+            .zip(residuals.as_chunks().0)
+            .for_each(|(residual, chunk)| *residual = u16::from_le_bytes(*chunk));
+        let counts = buffer.counts.iter_mut();
+        let store_count = |(count, offset): (&mut u32, u32)| {
+            let decoded = offset.checked_sub(1).map_or(max_iterations, |delta| min_count.saturating_add(delta));
+            *count = decoded.min(max_iterations);
+        };
+        match offsets.len() / sample_count {
+            _ if offsets.len() % sample_count > 0 => return None,
+            1 => counts.zip(offsets.iter().map(|offset| u32::from(*offset))).for_each(store_count),
+            2 => counts
+                .zip(offsets.as_chunks().0.iter().map(|chunk| u16::from_le_bytes(*chunk).into()))
+                .for_each(store_count),
+            4 => counts.zip(offsets.as_chunks().0.iter().map(|chunk| u32::from_le_bytes(*chunk))).for_each(store_count),
+            _ => return None,
+        }
+        Some(buffer)
+    }
+
+    /// Passes the samples in `rect` to `painter` as if they had just been computed.
+    fn paint(&self, rect: Rect, painter: &mut TilePainter<'_>) {
+        let mut indices = [0; MAX_BATCH_LEN];
+        let mut counts = [0; MAX_BATCH_LEN];
+        let mut iteration_totals = [0.0; MAX_BATCH_LEN];
+        let mut batch_len = 0;
+        for row in 0..rect.height {
+            let row_start = ((rect.top + row) * self.side_samples + rect.left) as usize;
+            let row_samples =
+                self.counts[row_start..].iter().zip(&self.residuals[row_start..]).take(rect.width as usize);
+            for (pixel, (&iterations, &residual)) in (u64::from(row) * u64::from(rect.width)..).zip(row_samples) {
+                if iterations == self.max_iterations {
+                    painter.paint_interior(pixel);
+                    continue;
+                }
+                indices[batch_len] = pixel;
+                counts[batch_len] = iterations;
+                iteration_totals[batch_len] =
+                    f64::from(iterations) + f64::from(residual) / RESIDUAL_SCALE + ITERATION_BIAS;
+                batch_len += 1;
+                if batch_len == MAX_BATCH_LEN {
+                    painter.paint_batch(PixelBatch {
+                        indices: &indices,
+                        counts: &counts,
+                        total_iterations: &iteration_totals,
+                        magnitudes_squared: &FINAL_MAGNITUDES,
+                    });
+                    batch_len = 0;
+                }
+            }
+        }
+        let indices = &indices[..batch_len];
+        let counts = &counts[..batch_len];
+        let iteration_totals = &iteration_totals[..batch_len];
+        painter.paint_batch(PixelBatch {
+            indices,
+            counts,
+            total_iterations: iteration_totals,
+            magnitudes_squared: &FINAL_MAGNITUDES[..batch_len],
+        });
+    }
+}
+
+impl Painter for IterationBuffer {
+    const NEEDS_MAGNITUDE: bool = true;
+
+    #[inline(always)]
+    fn paint_batch(&mut self, PixelBatch { indices, counts, total_iterations, magnitudes_squared }: PixelBatch<'_>) {
+        for (((&index, &count), &total_iterations), &magnitude_squared) in
+            indices.iter().zip(counts).zip(total_iterations).zip(magnitudes_squared)
+        {
+            if count < self.max_iterations {
+                let residual = smooth_count(total_iterations, magnitude_squared) - f64::from(count);
+                self.counts[index as usize] = count;
+                self.residuals[index as usize] = (residual * RESIDUAL_SCALE + 0.5) as u16;
+            }
+        }
+    }
+
+    #[inline(always)]
+    fn paint_interior(&mut self, _index: u64) {
+        // Samples are initialized as inside the set.
+    }
+}
+
+/// Colors an [`IterationBuffer`] like a still image with the same color options.
+#[derive(Debug, Clone)]
+pub struct Colorizer {
+    palette_source: PaletteSource,
+    palette: Arc<Palette>,
+    max_iterations: u32,
+    palette_start: u32,
+}
+
+impl Colorizer {
+    /// Creates a colorizer from the color options of `titan run mandelbrot`.
+    ///
+    /// # Errors
+    /// Returns an error if an option is invalid.
+    pub fn new(request: &PlanRequest) -> Result<Self, OptionError> {
+        let options = ColorOptions::from_request(request)?;
+        let palette = Arc::new(Palette::new(&options.palette.source, options.image_mapping()));
+        Ok(Self { palette_source: options.palette.source, palette, max_iterations: u32::MAX, palette_start: 0 })
+    }
+
+    /// Returns a copy whose palette starts at the count `palette_start`. Samples that reach `max_iterations` are black.
+    #[must_use]
+    pub fn with_count_range(&self, palette_start: u32, max_iterations: u32) -> Self {
+        Self { max_iterations, palette_start, ..self.clone() }
+    }
+
+    /// Returns true if the palette darkens samples near the set. Videos do not support such palettes.
+    pub fn is_shaded(&self) -> bool {
+        self.palette_source.is_shaded()
+    }
+
+    /// Returns `color_count` evenly spaced colors of the gradient, or no colors if the palette has no gradient.
+    pub fn swatch(&self, color_count: usize) -> Vec<[u8; 3]> {
+        let Palette::Gradient(lut, _) = &*self.palette else { return Vec::new() };
+        let drop_alpha = |[red, green, blue, _]: [u8; 4]| [red, green, blue];
+        (0..color_count).map(|index| drop_alpha(lut[index * lut.len() / color_count].to_le_bytes())).collect()
+    }
+
+    /// Returns the tile as RGBA pixels. Each pixel averages `samples_per_axis`² samples in linear light.
+    ///
+    /// # Panics
+    /// Panics if `samples_per_axis` is out of range or does not divide the buffer's width.
+    pub fn colorize(&self, buffer: &IterationBuffer, samples_per_axis: u32) -> Vec<u8> {
+        assert!(
+            (1..=supersampling::MAX_SAMPLES_PER_AXIS).contains(&samples_per_axis)
+                && buffer.side_samples.is_multiple_of(samples_per_axis)
+        );
+        let side_pixels = buffer.side_samples / samples_per_axis;
+        let params = ImageParams {
+            center: ComplexPoint::new(0.0, 0.0),
+            width: 1.0,
+            tiling: Tiling::single_tile(Size::square(side_pixels)),
+            max_iterations: self.max_iterations,
+            palette: self.palette_source.clone(),
+            has_counts: false,
+            deep_location: None,
+            samples_per_axis,
+            palette_start: Some(self.palette_start),
+            rotation_degrees: 0.0,
+            mapping: ColorMapping::DEFAULT,
+        };
+        let renderer = TileRenderer::with_palette(params, Arc::clone(&self.palette), None);
+        let paint = |rect, painter: &mut TilePainter<'_>| {
+            buffer.paint(rect, painter);
+            Ok(())
+        };
+        let result =
+            renderer.render_tile(0, &paint, &CancelFlag::default()).expect("coloring cannot fail or be cancelled");
+        let rgb_pixels = result[HEADER_BYTES as usize..].as_chunks::<{ RGB_BYTES as usize }>().0;
+        let mut rgba = vec![u8::MAX; rgb_pixels.len() * 4];
+        rgba.as_chunks_mut::<4>().0.iter_mut().zip(rgb_pixels).for_each(|(pixel, rgb)| pixel[..3].copy_from_slice(rgb));
+        rgba
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const SIDE_SAMPLES: u32 = 4;
+    const FINISH_LIMIT_FILE: u32 = 1000;
+
+    proptest! {
+        #[test]
+        fn encoding_round_trips_and_decode_never_panics(
+            entries in proptest::collection::vec((prop_oneof![0..9u32, 0..=FINISH_LIMIT_FILE], any::<u16>()), 16),
+            bytes in proptest::collection::vec(any::<u8>(), 0..120),
+        ) {
+            let decode = |bytes: &[u8]| IterationBuffer::decode(bytes, SIDE_SAMPLES, FINISH_LIMIT_FILE);
+            let mut buffer = IterationBuffer::new(SIDE_SAMPLES, FINISH_LIMIT_FILE);
+            for (index, (count, residual)) in entries.into_iter().enumerate() {
+                buffer.counts[index] = count;
+                buffer.residuals[index] = if count < FINISH_LIMIT_FILE { residual } else { 0 };
+            }
+            let encoded = buffer.encode();
+            prop_assert!(encoded.is_empty() || decode(&encoded[..encoded.len() - 1]).is_none());
+            prop_assert_eq!(decode(&encoded), Some(buffer));
+            if let Some(buffer) = decode(&bytes) {
+                prop_assert!(buffer.counts.iter().all(|count| *count <= FINISH_LIMIT_FILE));
+            }
+        }
+    }
+
+    #[test]
+    fn higher_limit_invalidates_only_buffers_with_interior_samples() {
+        let mut buffer = IterationBuffer::new(1, 100);
+        assert!(buffer.is_valid_for_limit(100) && buffer.is_valid_for_limit(7) && !buffer.is_valid_for_limit(101));
+        buffer.counts[0] = 99;
+        assert!(buffer.is_valid_for_limit(1000));
+    }
+}

@@ -1,0 +1,113 @@
+//! Antialiasing by supersampling: each pixel averages a square grid of samples in linear light.
+
+use std::sync::LazyLock;
+
+use super::grid::Rect;
+use super::tile::{COUNT_BYTES, RGB_BYTES, TileLayout};
+use crate::ComputeError;
+
+/// Maximum width and height of a pixel's sample grid.
+pub(super) const MAX_SAMPLES_PER_AXIS: u32 = 16;
+
+/// Converts an 8-bit sRGB channel to linear light, scaled to `0..=65535`.
+pub(super) static SRGB_TO_LINEAR: LazyLock<[u32; 256]> = LazyLock::new(|| {
+    std::array::from_fn(|value| {
+        let value = value as f64 / 255.0;
+        let linear = if value <= 0.04045 { value / 12.92 } else { pow_2_4((value + 0.055) / 1.055) };
+        (linear * 65535.0 + 0.5) as u32
+    })
+});
+
+/// Returns value^2.4, for values from 0.09 to 1. Avoids `powf`, whose last bits can differ between machines.
+fn pow_2_4(value: f64) -> f64 {
+    let square = value * value;
+    // value^2.4 = square * square^(1/5). Find the fifth root by Newton's method.
+    let root = (0..40).fold(1.0, |root: f64, _| root - (root - square / (root * root * root * root)) / 5.0);
+    square * root
+}
+
+/// Returns the 8-bit sRGB value that is closest to `linear`.
+pub(super) fn linear_to_srgb(linear: u32) -> u8 {
+    let upper = SRGB_TO_LINEAR.partition_point(|&entry| entry < linear).min(255);
+    let lower = upper.saturating_sub(1);
+    (if linear - SRGB_TO_LINEAR[lower].min(linear) < SRGB_TO_LINEAR[upper].abs_diff(linear) { lower } else { upper })
+        as u8
+}
+
+/// Renders a tile into `result` with `samples_per_axis`² samples per pixel. Returns the sum of the samples' iteration
+/// counts.
+///
+/// `paint` is called once per pixel row. It renders a strip of samples into a scratch buffer and returns the sum of
+/// their counts.
+pub(super) fn supersample(
+    samples_per_axis: u32,
+    rect: Rect,
+    layout: TileLayout,
+    result: &mut [u8],
+    mut paint: impl FnMut(Rect, TileLayout, &mut [u8]) -> Result<u64, ComputeError>,
+) -> Result<u64, ComputeError> {
+    let strip_rect = |row| Rect {
+        left: rect.left * samples_per_axis,
+        top: (rect.top + row) * samples_per_axis,
+        width: rect.width * samples_per_axis,
+        height: samples_per_axis,
+    };
+    let strip_layout = TileLayout { pixel_count: strip_rect(0).area(), ..layout };
+    let mut strip = vec![0; strip_layout.total_bytes() as usize];
+    let mut count_sum = 0;
+    for row in 0..rect.height {
+        strip.fill(0);
+        count_sum += paint(strip_rect(row), strip_layout, &mut strip)?;
+        for column in 0..rect.width {
+            let pixel = u64::from(row) * u64::from(rect.width) + u64::from(column);
+            let sample_indices = (0..samples_per_axis * samples_per_axis).map(|i| {
+                u64::from(i / samples_per_axis) * u64::from(rect.width * samples_per_axis)
+                    + u64::from(column * samples_per_axis + i % samples_per_axis)
+            });
+            let mut linear_sums = [0; RGB_BYTES as usize];
+            let mut min_count = [u8::MAX; COUNT_BYTES as usize];
+            for sample in sample_indices {
+                let offset = strip_layout.rgb_offset(sample) as usize;
+                linear_sums
+                    .iter_mut()
+                    .zip(&strip[offset..])
+                    .for_each(|(sum, value)| *sum += SRGB_TO_LINEAR[usize::from(*value)]);
+                if layout.has_counts {
+                    let count = strip[strip_layout.count_offset(sample) as usize..]
+                        .first_chunk()
+                        .expect("every sample has a count");
+                    min_count = u32::from_le_bytes(min_count).min(u32::from_le_bytes(*count)).to_le_bytes();
+                }
+            }
+            let color = linear_sums.map(|sum| {
+                linear_to_srgb((sum + samples_per_axis * samples_per_axis / 2) / (samples_per_axis * samples_per_axis))
+            });
+            result[layout.rgb_offset(pixel) as usize..][..color.len()].copy_from_slice(&color);
+            if layout.has_counts {
+                result[layout.count_offset(pixel) as usize..][..min_count.len()].copy_from_slice(&min_count);
+            }
+        }
+    }
+    Ok(count_sum)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn srgb_round_trips_through_linear() {
+        assert_eq!(
+            [SRGB_TO_LINEAR[0], SRGB_TO_LINEAR[1], SRGB_TO_LINEAR[128], SRGB_TO_LINEAR[188], SRGB_TO_LINEAR[255]],
+            [0, 20, 14146, 32957, 65535]
+        );
+        for value in 0..=255 {
+            assert_eq!(linear_to_srgb(SRGB_TO_LINEAR[usize::from(value)]), value);
+        }
+        assert_eq!(
+            [linear_to_srgb(32768), linear_to_srgb(32970), linear_to_srgb(9)],
+            [188, 188, 0],
+            "50% linear light is sRGB 188"
+        );
+    }
+}

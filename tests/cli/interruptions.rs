@@ -1,0 +1,237 @@
+//! Tests for runs that are interrupted by a signal, a crash or a closed terminal, and for concurrent runs. None of them
+//! may leave processes or temporary files behind.
+
+use std::time::Duration;
+
+use rustix::process::Signal;
+use titan_tests::program::titan_path;
+use titan_tests::test_env::images::read_png;
+use titan_tests::test_env::process::send_signal;
+use titan_tests::test_env::terminal::PseudoTerminal;
+use titan_tests::test_env::{TestEnv, TestProcess, WAIT_TIMEOUT};
+use titan_tests::testbed::wait_until;
+
+const SMALL_RENDER: &str = "run mandelbrot -v --size 64x64 --tiles 4x4";
+/// Fault specification that blocks every tile.
+const BLOCK_ALL_TILES: &str = "block:0..";
+
+/// Runs [`SMALL_RENDER`] without faults and returns the PNG data.
+fn render_reference_png() -> Vec<u8> {
+    let env = TestEnv::new();
+    env.run_titan(&format!("{SMALL_RENDER} -o out.png")).assert_exit_code(0);
+    env.read("out.png")
+}
+
+/// Options that shorten the lease from its default of ten minutes.
+const SHORT_LEASE_OPTIONS: &str = "--heartbeat 100ms --unhealthy-after 2s --lease 5s";
+
+#[test]
+fn signal_stops_titan_and_preserves_existing_image() {
+    let env = TestEnv::new();
+    env.write("out.png", "old");
+    for signal in [Signal::INT, Signal::TERM, Signal::HUP] {
+        let args = format!("{SMALL_RENDER} --local 2 -o out.png --counts out.npy --tiles-dir tiles");
+        let mut process = env.spawn_titan_with_faults(BLOCK_ALL_TILES, &args);
+        assert!(!env.leftovers().is_empty(), "a running batch should have files and processes to clean up");
+        process.send_signal(signal);
+        process.wait().assert_exit_code(128 + signal.as_raw()).assert_interrupted("0 of 16");
+        assert_eq!(env.read("out.png"), b"old");
+        env.wait_for_cleanup();
+        assert_eq!(env.work_files(), ["out.png"], "after {signal:?}");
+    }
+}
+
+#[test]
+fn summary_counts_tasks_completed_before_signal() {
+    let env = TestEnv::new();
+    let mut process = env.spawn_titan_with_faults("block:3..", &format!("{SMALL_RENDER} --json -o out.png -j 2"));
+    process.wait_for_stderr_count(3, " on localhost: done");
+    process.send_signal(Signal::INT);
+    let output = process.wait().assert_exit_code(130);
+    output.assert_interrupted("3 of 16");
+    let summary = output.single_json_object();
+    assert_eq!(summary["state"], "CANCELLED");
+    assert_eq!(summary["exit_code"], 130);
+    assert_eq!(summary["tasks"], serde_json::json!({"completed": 3, "failed": 0, "cancelled": 13}));
+    assert_eq!(summary["outputs"], serde_json::json!([]));
+    assert!(!env.path("out.png").exists());
+}
+
+#[test]
+fn second_signal_exits_without_waiting_for_agents() {
+    let env = TestEnv::new();
+    // After a single signal, titan would wait an hour for the stopped agents.
+    let mut process =
+        TestProcess::spawn(&mut env.titan_command("map -v --local 2 -j1 --kill-after 1h sleep ::: 1000 1000"));
+    ["started on local-1", "started on local-2"].into_iter().for_each(|text| process.wait_for_stderr(text));
+    let agent_pids = env.agent_pids();
+    assert_eq!(agent_pids.len(), 2);
+    agent_pids.iter().for_each(|pid| send_signal(*pid, Signal::STOP));
+    process.send_signal(Signal::INT);
+    process.wait_for_stderr("stopping; press Ctrl-C again to stop immediately");
+    process.send_signal(Signal::TERM);
+    let output = process.wait();
+    assert!([130, 143].contains(&output.exit_code), "{output:?}");
+    assert!(output.last_stderr_line().starts_with("interrupted: "), "{}", output.stderr);
+    agent_pids.iter().for_each(|pid| send_signal(*pid, Signal::CONT));
+    env.wait_for_cleanup();
+}
+
+#[test]
+fn single_signal_stops_titan_despite_unresponsive_agents() {
+    let env = TestEnv::new();
+    let mut process = env.spawn_titan_with_faults(BLOCK_ALL_TILES, &format!("{SMALL_RENDER} {SHORT_LEASE_OPTIONS}"));
+    let agent_pid = env.agent_pids()[0];
+    send_signal(agent_pid, Signal::STOP);
+    process.send_signal(Signal::INT);
+    process.wait().assert_exit_code(130);
+    env.wait_for_cleanup();
+}
+
+#[test]
+fn agents_exit_after_sigkill_and_next_run_removes_leftovers() {
+    let env = TestEnv::new();
+    let mut process =
+        env.spawn_titan_with_faults(BLOCK_ALL_TILES, &format!("{SMALL_RENDER} --local 2 -o out.png --lease 0 -j 2"));
+    process.wait_for_stderr_count(4, " started on ");
+    process.send_signal(Signal::KILL);
+    assert_eq!(process.wait().exit_code, 137);
+    wait_until(WAIT_TIMEOUT, "the agents have exited", || env.processes().is_empty());
+    let is_temporary = |name: &String| name.contains(".titan-");
+    assert_eq!(env.leftovers().files.iter().filter(|name| is_temporary(name)).count(), 1, "{:?}", env.leftovers());
+    // The next run cleans up even from another working directory, because it shares the home directory.
+    let other_dir = env.path("elsewhere");
+    std::fs::create_dir(&other_dir).unwrap();
+    TestProcess::spawn(env.titan_command(&format!("{SMALL_RENDER} -o next.png")).current_dir(&other_dir))
+        .wait()
+        .assert_exit_code(0);
+    env.wait_for_cleanup();
+    assert_eq!(env.work_files(), ["elsewhere"]);
+}
+
+#[test]
+fn killed_agent_is_restarted_and_image_is_unchanged() {
+    let env = TestEnv::new();
+    let mut process =
+        env.spawn_titan_with_faults(&env.blocking_fault("0.."), &format!("{SMALL_RENDER} -o out.png --local 2 -j 2"));
+    process.wait_for_stderr_count(4, " started on ");
+    env.agent_pids().into_iter().for_each(|pid| send_signal(pid, Signal::KILL));
+    process.wait_for_stderr_count(2, "restarting the agent");
+    env.unblock_tasks();
+    process.wait().assert_exit_code(0).assert_stderr_count(2, "restarting the agent");
+    assert!(env.read("out.png") == render_reference_png());
+    env.wait_for_cleanup();
+}
+
+#[test]
+fn unresponsive_agent_tasks_are_reassigned() {
+    let env = TestEnv::new();
+    let args =
+        format!("{SMALL_RENDER} -o out.png --cluster cluster.toml --hosts : --local 2 -j 1 {SHORT_LEASE_OPTIONS}");
+    env.write("cluster.toml", "[scheduler]\ntick = \"50ms\"\n[[host]]\nlocal = true\n");
+    let mut process = env.spawn_titan_with_faults(&env.blocking_fault("0.."), &args);
+    process.wait_for_stderr_count(3, " started on ");
+    let agent_pid = env.agent_pids()[0];
+    send_signal(agent_pid, Signal::STOP);
+    process.wait_for_stderr("no heartbeat for");
+    env.unblock_tasks();
+    process.wait().assert_exit_code(0);
+    assert!(env.read("out.png") == render_reference_png());
+    env.wait_for_cleanup();
+}
+
+#[test]
+fn hung_last_task_gets_speculative_attempt_on_idle_host() {
+    let env = TestEnv::new();
+    let host_table = |name: &str| format!("[[host]]\nlocal = true\nname = \"{name}\"\nslots = 1\n");
+    env.write("c.toml", format!("[scheduler]\ntick = \"50ms\"\n{}{}", host_table("one"), host_table("two")));
+    env.write("free", "");
+    // The first attempt of the last task moves this file away and hangs, so the second attempt does not hang. Both
+    // attempts would write the same output file.
+    let hang_marker = env.path("free");
+    let script =
+        format!("test {{}} = 4 && mv {} . 2>&- && sleep 1000; echo $TITAN_ATTEMPT > {{}}.txt", hang_marker.display());
+    let mut command = env.titan_command("map -v --cluster c.toml --retries 0 -o {}.txt -s");
+    command.arg(&script).args([":::", "1", "2", "3", "4"]);
+    TestProcess::spawn(&mut command)
+        .wait()
+        .assert_exit_code(0)
+        .assert_stderr_contains("starting a speculative attempt on");
+    assert_eq!(env.read("4.txt"), b"2\n");
+    env.wait_for_cleanup();
+}
+
+#[test]
+fn lease_expiry_kills_tasks_even_if_agent_is_stopped() {
+    let env = TestEnv::new();
+    env.write("cluster.toml", "[scheduler]\ntick = \"50ms\"\n[[host]]\nlocal = true\n");
+    for (lease, agent_signal) in [("0", None), ("4s", Some(Signal::STOP))] {
+        let timing_options = format!("--heartbeat 100ms --unhealthy-after 2s --lease {lease}");
+        let mut command = env.titan_command(&format!("map -v --cluster cluster.toml {timing_options}"));
+        command.args(["-s", "setsid sleep 1000 & sleep 1000", ":::", "1"]);
+        let mut process = TestProcess::spawn(&mut command);
+        process.wait_for_stderr("task 1 started");
+        wait_until(WAIT_TIMEOUT, "the task runs", || env.processes().len() >= 5);
+        if let Some(signal) = agent_signal {
+            env.agent_pids().into_iter().for_each(|pid| send_signal(pid, signal));
+        }
+        process.send_signal(Signal::KILL);
+        drop(process.wait());
+        // The lease expires within four seconds, and cleanup may take ten more.
+        wait_until(Duration::from_secs(14), "all processes have exited", || env.processes().is_empty());
+    }
+}
+
+#[test]
+fn concurrent_runs_do_not_interfere() {
+    let env = TestEnv::new();
+    let first =
+        env.spawn_titan_with_faults(&env.blocking_fault("0.."), &format!("{SMALL_RENDER} -o one.png --local 2"));
+    let second = env.spawn_titan_with_faults(&env.blocking_fault("0.."), &format!("{SMALL_RENDER} -o two.png"));
+    // A third run cleans up stale leftovers, which must not affect the two running batches.
+    env.run_titan("run mandelbrot --size 8x8 -o three.png").assert_exit_code(0);
+    env.unblock_tasks();
+    first.wait().assert_exit_code(0);
+    second.wait().assert_exit_code(0);
+    assert!(env.read("one.png") == render_reference_png());
+    assert!(env.read("two.png") == render_reference_png());
+    env.wait_for_cleanup();
+}
+
+#[test]
+fn concurrent_runs_with_same_output_write_valid_image() {
+    let env = TestEnv::new();
+    let processes =
+        [1, 2].map(|_| env.spawn_titan_with_faults(&env.blocking_fault("0.."), &format!("{SMALL_RENDER} -o out.png")));
+    env.unblock_tasks();
+    processes.into_iter().for_each(|process| drop(process.wait().assert_exit_code(0)));
+    assert_eq!(read_png(&env.path("out.png")).dimensions(), (64, 64));
+    env.wait_for_cleanup();
+}
+
+#[test]
+fn closing_terminal_stops_titan() {
+    let env = TestEnv::new();
+    let terminal = PseudoTerminal::open();
+    let mut command = env.command("setsid");
+    command
+        .args(["--ctty", "--wait"])
+        .arg(titan_path())
+        .args(SMALL_RENDER.split(' '))
+        .env(titan_agent::faults::VARIABLE, BLOCK_ALL_TILES);
+    let mut child = terminal.attach(&mut command).spawn().expect("failed to run setsid from util-linux");
+    wait_until(WAIT_TIMEOUT, "a task starts", || terminal.raw_output().contains(" started on "));
+    assert!(env.processes().len() >= 2, "titan and its agent should be running");
+    terminal.close();
+    env.wait_for_cleanup();
+    assert!(child.wait().is_ok());
+    assert!(!env.path("mandelbrot.png").exists());
+}
+
+#[test]
+fn agent_exits_if_manager_never_connects() {
+    let env = TestEnv::new();
+    env.run_sh("true | (cat; exec $titan agent somebody)").assert_exit_code(0);
+    env.wait_for_agents(1);
+    env.wait_for_cleanup();
+}

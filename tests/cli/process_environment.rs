@@ -1,0 +1,128 @@
+//! Tests of how titan interacts with its process environment: FIFOs, inherited signal dispositions, sessions and
+//! environment variables.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::process::{Command, Stdio};
+
+use rustix::process::Signal;
+use titan_tests::program::titan_path;
+use titan_tests::test_env::other_user::OtherUserEnv;
+use titan_tests::test_env::{TestEnv, TestProcess, WAIT_TIMEOUT};
+use titan_tests::testbed::wait_until;
+
+const RENDER_ARGS: &str = "run mandelbrot -v --size 64x64 --tiles 4x4";
+const BLOCK_ALL_TASKS: &str = "block:0..";
+
+fn create_fifo(env: &TestEnv, name: &str) {
+    let status = Command::new("mkfifo").arg(env.path(name)).status().expect("failed to run mkfifo");
+    assert!(status.success());
+}
+
+#[test]
+fn image_is_written_to_fifo_without_replacing_it() {
+    let env = TestEnv::new();
+    create_fifo(&env, "pipe");
+    let reader = Command::new("cat").arg(env.path("pipe")).stdout(Stdio::piped()).spawn().expect("failed to spawn cat");
+    env.run_titan(&format!("{RENDER_ARGS} -o pipe")).assert_exit_code(0);
+    let image = reader.wait_with_output().unwrap().stdout;
+    env.run_titan(&format!("{RENDER_ARGS} -o file.png")).assert_exit_code(0);
+    assert_eq!(image, env.read("file.png"));
+    assert!(!fs::metadata(env.path("pipe")).unwrap().is_file());
+}
+
+#[test]
+fn write_to_fifo_without_reader_is_interruptible() {
+    let env = TestEnv::new();
+    create_fifo(&env, "pipe");
+    let mut titan = TestProcess::spawn(&mut env.titan_command(&format!("{RENDER_ARGS} -o pipe")));
+    titan.wait_for_stderr("task 15 on localhost: done");
+    titan.send_signal(Signal::INT);
+    titan.wait().assert_exit_code(130);
+    env.wait_for_cleanup();
+}
+
+#[test]
+fn ignored_sighup_stays_ignored() {
+    let env = TestEnv::new();
+    let mut command = env.command("sh");
+    command.args(["-c", r#"trap '' HUP; exec "$0" "$@""#]).arg(titan_path()).args(RENDER_ARGS.split(' '));
+    command.env(titan_agent::faults::VARIABLE, env.blocking_fault("0.."));
+    let mut titan = TestProcess::spawn(&mut command);
+    titan.wait_for_stderr("task 0 started");
+    titan.send_signal(Signal::HUP);
+    env.unblock_tasks();
+    titan.wait().assert_exit_code(0);
+}
+
+#[test]
+fn local_agent_runs_in_own_session() {
+    let env = TestEnv::new();
+    let mut titan = env.spawn_titan_with_faults(BLOCK_ALL_TASKS, RENDER_ARGS);
+    let agent_pids: Vec<u32> =
+        env.processes().into_iter().map(|(pid, _)| pid).filter(|pid| *pid != titan.pid()).collect();
+    assert!(!agent_pids.is_empty());
+    for agent_pid in agent_pids {
+        let stat = fs::read_to_string(format!("/proc/{agent_pid}/stat")).unwrap();
+        // The fields after the parenthesized name are the state, parent PID, process group and session ID.
+        let fields: Vec<&str> = stat.rsplit(')').next().unwrap().split_whitespace().collect();
+        assert_eq!(fields[3], agent_pid.to_string(), "{stat}");
+    }
+    titan.send_signal(Signal::INT);
+    titan.wait().assert_exit_code(130);
+}
+
+#[test]
+fn host_variables_do_not_interfere_with_bootstrap_script() {
+    let env = TestEnv::new();
+    // Single-letter names are the most likely to collide with the bootstrap script's own shell variables.
+    let env_table =
+        r#"{ d = "5", f = "6", h = "7", m = "8", n = "9", t = "10", u = "11", x = "it's", XDG_CACHE_HOME = "/none" }"#;
+    env.write("c.toml", format!("[[host]]\nname = \"shell\"\ncommand = [\"sh\"]\nenv = {env_table}\n"));
+    let first_run = env.run_titan(&format!("{RENDER_ARGS} --cluster c.toml --json")).assert_exit_code(0);
+    assert!(first_run.single_json_object()["hosts"][0]["sent_bytes"].as_u64() > Some(0));
+    let second_run = env.run_titan(&format!("{RENDER_ARGS} --cluster c.toml --json")).assert_exit_code(0);
+    assert_eq!(second_run.single_json_object()["hosts"][0]["sent_bytes"], 0, "the agent should already be cached");
+}
+
+#[test]
+fn rejects_fifo_as_agent_executable() {
+    let env = TestEnv::new();
+    create_fifo(&env, "pipe");
+    env.write("c.toml", "[[host]]\nname = \"shell\"\ncommand = [\"sh\"]\nagent = \"pipe\"\n");
+    env.run_titan(&format!("{RENDER_ARGS} --cluster c.toml"))
+        .assert_exit_code(3)
+        .assert_stderr_contains("not a regular file");
+}
+
+#[test]
+fn inaccessible_host_workdir_error_names_directory_not_executable() {
+    let Some(user) = OtherUserEnv::create(54_411) else { return };
+    let inaccessible_dir = user.env.path("shut");
+    fs::create_dir(&inaccessible_dir).unwrap();
+    fs::set_permissions(&inaccessible_dir, fs::Permissions::from_mode(0o600)).unwrap();
+    user.env.write(
+        "c.toml",
+        format!("[[host]]\nname = \"here\"\nlocal = true\nworkdir = '{}'\n", inaccessible_dir.display()),
+    );
+    let output =
+        TestProcess::spawn(&mut user.titan_command("map --cluster c.toml echo ::: 1")).wait().assert_exit_code(3);
+    let message = format!("here: cannot enter workdir {}: Permission denied", inaccessible_dir.display());
+    output.assert_stderr_contains(&message).assert_stderr_excludes("/proc/self");
+}
+
+#[test]
+fn interrupted_render_leaves_no_temporary_tile_files() {
+    let env = TestEnv::new();
+    for _ in 0..5 {
+        let args = "run mandelbrot -v --size 512x512 --tiles 32x32 --tiles-dir tiles";
+        let mut titan = env.spawn_titan_with_faults("block:1023", args);
+        titan.wait_for_stderr("task 100 ");
+        titan.send_signal(Signal::INT);
+        titan.wait().assert_exit_code(130);
+        env.wait_for_cleanup();
+        let is_temporary = |name: &String| name.ends_with(".tmp");
+        wait_until(WAIT_TIMEOUT, "no temporary file is left", || !env.work_files().iter().any(is_temporary));
+        let _ = fs::remove_dir_all(env.path("tiles"));
+    }
+}

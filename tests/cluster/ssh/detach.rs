@@ -1,0 +1,90 @@
+//! Tests for detached batches, including image and video renders that lose a host midway.
+
+use titan_tests::program;
+use titan_tests::test_cluster::{BLOCK_UNTIL_FINISH, BLOCKING_SCRIPT, ClusterFileBuilder, SIGKILL_CLEANUP_TIMEOUT};
+use titan_tests::test_env::ProcessOutput;
+
+use super::{run_titan, start_cluster, wait_for_running_tasks};
+
+const HOSTS: [&str; 2] = ["alpha", "beta"];
+
+#[test]
+fn detached_batch_survives_host_power_loss() {
+    let Some(cluster) = start_cluster(2) else { return };
+    let cluster_path = cluster.write_cluster_file(&ClusterFileBuilder::with_hosts(&HOSTS, "").short_lease());
+    let cluster_args = ["--cluster", cluster_path.to_str().unwrap()];
+    let script = format!("{BLOCKING_SCRIPT}; echo {{}}");
+    let map_args = ["--detach", "-k", "-j2", "-s", &script, ":::", "1", "2", "3", "4", "5", "6", "7", "8", "9"];
+    run_titan(&cluster, &[&["map"], &cluster_args[..], &map_args].concat()).assert_exit_code(0);
+    wait_for_running_tasks(&cluster, 4);
+    cluster.testbed.host("beta").power_off();
+    cluster.unblock_tasks(&HOSTS);
+    let output = run_titan(&cluster, &["attach"]).assert_exit_code(0);
+    assert_eq!(output.stdout_text(), "1\n2\n3\n4\n5\n6\n7\n8\n9\n", "{}", output.stderr);
+    cluster.testbed.host("beta").power_on();
+    run_titan(&cluster, &["clean"]).assert_exit_code(0);
+    cluster.assert_no_leftover_processes(SIGKILL_CLEANUP_TIMEOUT);
+}
+
+#[test]
+fn library_client_detaches_batch_and_later_process_attaches() {
+    let Some(cluster) = start_cluster(2) else { return };
+    let batch_file = format!(
+        "[[job]]\nname = 'part'\narray = {{ n = [1, 2] }}\nshell = '{BLOCKING_SCRIPT}; echo {{n}} > part-{{n}}'\noutputs = ['part-{{n}}']\n\
+         [[job]]\nname = 'join'\ninputs = [{{ job = 'part' }}]\nshell = 'cat part-* > all'\noutputs = ['all']\n"
+    );
+    cluster.write("jobs.toml", &batch_file);
+    let run_pipeline = |args: &[&str]| {
+        let mut command = cluster.testbed.command(program::example_path("pipeline"));
+        ProcessOutput::from(command.args(args).current_dir(cluster.testbed.client().work_dir()).output().unwrap())
+            .assert_exit_code(0)
+    };
+    let batch_id = run_pipeline(&["detach", "jobs.toml", "alpha", "beta"]).stdout_text().trim().to_owned();
+    wait_for_running_tasks(&cluster, 2);
+    cluster.unblock_tasks(&HOSTS);
+    assert!(
+        run_pipeline(&["finish", &batch_id])
+            .stdout_text()
+            .ends_with("join 1: Completed \nCompleted: 3 of 3 tasks completed\n")
+    );
+    assert_eq!(std::fs::read_to_string(cluster.testbed.client().work_dir().join("all")).unwrap(), "1\n2\n");
+    cluster.assert_no_leftover_processes(SIGKILL_CLEANUP_TIMEOUT);
+}
+
+#[test]
+fn video_matches_local_render_after_host_loss() {
+    let video_args = ["run", "zoom", "--view", "amulet", "--size", "96x54", "--seconds", "8", "--fps", "30"];
+    assert_matches_local_render_after_host_loss(&video_args, ["local.y4m", "remote.y4m"]);
+}
+
+#[test]
+fn deep_zoom_image_matches_local_render_after_host_loss() {
+    let image_args =
+        ["run", "mandelbrot", "--view", "flake", "--width", "1e-150", "--size", "192x108", "--tiles", "16x12"];
+    let style_args = ["--iterations", "auto", "--rotate", "20", "--color-density", "2"];
+    assert_matches_local_render_after_host_loss(
+        &[&image_args[..], &style_args].concat(),
+        ["local.webp", "remote.webp"],
+    );
+}
+
+fn assert_matches_local_render_after_host_loss(render_args: &[&str], [local_file, remote_file]: [&str; 2]) {
+    let Some(cluster) = start_cluster(2) else { return };
+    run_titan(&cluster, &[render_args, &["-o", local_file]].concat()).assert_exit_code(0);
+    let cluster_path =
+        cluster.write_cluster_file(&ClusterFileBuilder::with_hosts(&HOSTS, BLOCK_UNTIL_FINISH).short_lease());
+    run_titan(
+        &cluster,
+        &[render_args, &["--cluster", cluster_path.to_str().unwrap(), "--detach", "-o", remote_file]].concat(),
+    )
+    .assert_exit_code(0);
+    wait_for_running_tasks(&cluster, 4);
+    cluster.testbed.host("beta").power_off();
+    cluster.unblock_tasks(&HOSTS);
+    run_titan(&cluster, &["attach"]).assert_exit_code(0);
+    let read = |name: &str| std::fs::read(cluster.testbed.client().work_dir().join(name)).unwrap();
+    assert!(read(local_file) == read(remote_file));
+    cluster.testbed.host("beta").power_on();
+    run_titan(&cluster, &["clean"]).assert_exit_code(0);
+    cluster.assert_no_leftover_processes(SIGKILL_CLEANUP_TIMEOUT);
+}

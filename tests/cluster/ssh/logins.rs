@@ -1,0 +1,136 @@
+//! Tests for logging in to hosts: every login shell with its rc files, jump hosts, and the error and hint for each kind
+//! of login failure.
+
+use super::{start_cluster_with, start_testbed, start_testbed_with};
+use titan_tests::test_cluster::{
+    BLOCK_UNTIL_FINISH, CLEANUP_TIMEOUT, ClusterFileBuilder, TestCluster, reference_image,
+};
+use titan_tests::testbed::{HostSpec, LoginShell};
+
+/// Starts a cluster with one working host, and several hosts whose logins each fail for a different reason.
+fn start_cluster_with_failing_logins() -> Option<TestCluster> {
+    let testbed = start_testbed_with([
+        HostSpec::new("good"),
+        HostSpec::new("nologin").shell(LoginShell::NoLogin),
+        HostSpec::new("password").password_only(),
+        HostSpec::new("unknown"),
+        HostSpec::new("changed"),
+        HostSpec::new("silent").without_sshd(),
+        HostSpec::new("hole").powered_off(),
+        HostSpec::new("swallow").home_file(".bashrc", "exec true\n"),
+    ])?;
+    let known_hosts = testbed.client().ssh_dir().join("known_hosts");
+    let contents = std::fs::read_to_string(&known_hosts).unwrap();
+    let filtered_contents: String =
+        contents.lines().filter(|line| !line.starts_with("unknown")).map(|line| format!("{line}\n")).collect();
+    std::fs::write(&known_hosts, filtered_contents).unwrap();
+    testbed.host("changed").change_host_key();
+    Some(TestCluster::with_testbed(testbed))
+}
+
+/// The expected login failures, as `(host, reason, hint)`.
+const LOGIN_FAILURES: [(&str, &str, &str); 8] = [
+    ("nologin", "the account has no login shell", "chsh"),
+    ("password", "authentication failed", "ssh-copy-id password"),
+    ("unknown", "unknown host key", "ssh unknown true"),
+    ("changed", "the host key has changed", ", then run: ssh changed true"),
+    ("silent", "connection refused", "ssh silent true"),
+    ("hole", "connection timed out", "ssh hole true"),
+    ("nobody", "unknown hostname", "check the hostname"),
+    ("swallow", "the shell exited without output", "'exec' in a shell startup file"),
+];
+
+#[test]
+fn every_login_shell_works_with_noisy_rc_files() {
+    let installed_shells = LoginShell::installed();
+    let shells = || installed_shells.iter().cloned();
+    let host_name = |shell: &LoginShell| format!("{shell:?}").to_lowercase();
+    let host_spec = |shell: LoginShell| HostSpec::new(host_name(&shell)).shell(shell).noisy_rc_files();
+    let Some(cluster) = start_cluster_with(shells().map(host_spec)) else { return };
+    let names: Vec<String> = shells().map(|shell| host_name(&shell)).collect();
+    let names: Vec<&str> = names.iter().map(String::as_str).collect();
+    let output = cluster.render_on_each_host(&names);
+    output.assert_render_succeeded();
+    for name in names {
+        assert!(output.host_summary(name)["completed"].as_u64() > Some(0), "{}", output.summary);
+    }
+    cluster.assert_no_leftovers(CLEANUP_TIMEOUT);
+}
+
+#[test]
+fn failed_logins_are_reported_with_reason_and_hint() {
+    let Some(cluster) = start_cluster_with_failing_logins() else { return };
+    let failing_hosts = LOGIN_FAILURES.map(|(host, ..)| host);
+    // The failing hosts are skipped as long as one host works.
+    let cluster_file = ClusterFileBuilder::with_hosts(&failing_hosts, "").host("good", BLOCK_UNTIL_FINISH);
+    let output = cluster.render_with_hosts_down(&cluster_file, &failing_hosts);
+    output.assert_render_succeeded();
+    assert_eq!(output.host_summary("good")["completed"], reference_image::TILE_COUNT);
+    for (host, reason, hint) in LOGIN_FAILURES {
+        let error = output.host_error(host);
+        assert!(error.starts_with(reason) && error.contains(hint), "{host}: {error}");
+        assert_eq!(output.host_summary(host)["state"], "down", "{host}: {}", output.summary);
+    }
+
+    // Without a working host, the batch fails.
+    let output = cluster.render(&ClusterFileBuilder::with_hosts(&failing_hosts, ""));
+    output.assert_exit_code(3);
+    assert_eq!(output.image, None);
+    let messages = output.events.messages();
+    let (_, host_errors) = messages.split_once("error: no usable workers:\n").unwrap_or_else(|| panic!("{messages}"));
+    for (host, reason, hint) in LOGIN_FAILURES {
+        let lines: Vec<&str> = host_errors.lines().filter(|line| line.starts_with(&format!("  {host}: "))).collect();
+        assert_eq!(lines.len(), 1, "{host}:\n{host_errors}");
+        assert!(lines[0].contains(reason) && lines[0].contains(hint), "{host}:\n{host_errors}");
+    }
+    cluster.assert_no_leftovers(CLEANUP_TIMEOUT);
+}
+
+#[test]
+fn login_dropped_by_max_startups_is_retried() {
+    let Some(testbed) = start_testbed_with([HostSpec::new("alpha").sshd_option("MaxStartups 2:100:2")]) else { return };
+    let aliases = ["a1", "a2", "a3", "a4", "a5", "a6"];
+    let address = testbed.host("alpha").address();
+    testbed.client().prepend_ssh_config(&format!("Host a?\n    HostName {address}\n    HostKeyAlias alpha\n"));
+    let cluster = TestCluster::with_testbed(testbed);
+    let mut process = cluster.spawn_render(&ClusterFileBuilder::with_hosts(&aliases, BLOCK_UNTIL_FINISH));
+    process.wait_for_events("every alias has started a task", |events| {
+        aliases.iter().all(|alias| !events.tasks_started_on(alias).is_empty())
+    });
+    process.finish().assert_render_succeeded();
+    cluster.assert_no_leftovers(CLEANUP_TIMEOUT);
+}
+
+#[test]
+fn host_behind_jump_host_works() {
+    let Some(testbed) = start_testbed(2) else { return };
+    testbed.client().prepend_ssh_config("Host beta\n    ProxyJump alpha\n");
+    let cluster = TestCluster::with_testbed(testbed);
+    let output = cluster.render(&ClusterFileBuilder::with_hosts(&["beta"], ""));
+    output.assert_render_succeeded();
+    assert_eq!(output.host_summary("beta")["completed"], reference_image::TILE_COUNT);
+    cluster.assert_no_leftovers(CLEANUP_TIMEOUT);
+}
+
+#[test]
+fn login_failure_through_jump_host_reports_root_cause() {
+    let specs = [
+        HostSpec::new("alpha"),
+        HostSpec::new("beta").without_sshd(),
+        HostSpec::new("gamma").password_only(),
+        HostSpec::new("delta"),
+    ];
+    let Some(testbed) = start_testbed_with(specs) else { return };
+    testbed.client().prepend_ssh_config("Host beta\n    ProxyJump alpha\nHost delta\n    ProxyJump gamma\n");
+    let cluster = TestCluster::with_testbed(testbed);
+    let output = cluster.render_with_hosts_down(
+        &ClusterFileBuilder::with_hosts(&["alpha", "beta", "delta"], BLOCK_UNTIL_FINISH),
+        &["beta", "delta"],
+    );
+    output.assert_render_succeeded();
+    assert!(output.host_error("beta").starts_with("connection refused"), "{}", output.host_error("beta"));
+    let delta_error = output.host_error("delta");
+    assert!(delta_error.starts_with("jump host gamma: authentication failed"), "{delta_error}");
+    assert!(delta_error.contains("ssh-copy-id gamma"), "{delta_error}");
+    cluster.assert_no_leftovers(CLEANUP_TIMEOUT);
+}

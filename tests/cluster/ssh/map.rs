@@ -1,0 +1,70 @@
+//! Tests that `titan map` on several hosts prints the same output as a local run, and leaves no files on the hosts.
+
+use super::{run_map, run_titan, start_cluster};
+use titan_tests::test_cluster::{CLEANUP_TIMEOUT, ClusterFileBuilder};
+
+const HOSTS: [&str; 3] = ["alpha", "beta", "gamma"];
+
+#[test]
+fn stdout_from_three_hosts_matches_local_run() {
+    let Some(cluster) = start_cluster(3) else { return };
+    // With `min_workers`, no task starts until all hosts have connected, so every host receives tasks.
+    let cluster_path =
+        cluster.write_cluster_file(&ClusterFileBuilder::with_hosts(&HOSTS, "").scheduler_setting("min_workers = 3"));
+    let remote_map_args = ["map", "--cluster", cluster_path.to_str().unwrap()];
+    let args = ["-k", "--tag", "-s", "echo {}; echo {} | wc -c", ":::", "1", "20", "a b", "300", "4"];
+    let local_output = run_titan(&cluster, &[&["map", "--local"], &args[..]].concat()).assert_exit_code(0);
+    assert_eq!(
+        run_titan(&cluster, &[&remote_map_args, &args[..]].concat()).assert_exit_code(0).stdout_text(),
+        local_output.stdout_text()
+    );
+    cluster.write("values", &"x\n".repeat(24));
+    let args = ["-a", "values", "-s", "echo {} $TITAN_HOST"];
+    let stdout = run_titan(&cluster, &[&remote_map_args, &args[..]].concat()).assert_exit_code(0).stdout_text();
+    assert!(HOSTS.iter().all(|host| stdout.contains(host)), "{stdout}");
+    cluster.assert_no_leftovers(CLEANUP_TIMEOUT);
+}
+
+#[test]
+fn scratch_directories_start_empty_and_are_removed() {
+    let Some(cluster) = start_cluster(1) else { return };
+    let args = ["-n0", "-s", "ls -A | wc -l; mkdir -p a/b; touch a/b/c; chmod 500 a/b; ls", ":::", "1", "2"];
+    assert_eq!(run_map(&cluster, &["alpha"], &args).assert_exit_code(0).stdout_text(), "0\na\n0\na\n");
+    cluster.assert_no_leftovers(CLEANUP_TIMEOUT);
+}
+
+#[test]
+fn program_missing_on_one_host_runs_on_others() {
+    let Some(cluster) = start_cluster(2) else { return };
+    let install_script =
+        "mkdir -p /tmp/only && printf '#!/bin/sh\\necho here\\n' > /tmp/only/x && chmod 755 /tmp/only/x";
+    cluster.testbed.exec("beta", install_script);
+    let output = run_map(&cluster, &["alpha", "beta"], &["-n0", "/tmp/only/x", ":::", "1", "2", "3", "4"]);
+    assert_eq!(output.assert_exit_code(0).stdout_text(), "here\n".repeat(4));
+    let output = run_map(&cluster, &["alpha", "beta"], &["no-such-program", ":::", "1"]).assert_exit_code(1);
+    output
+        .assert_stderr_contains("no-such-program: command not found on alpha (PATH=")
+        .assert_stderr_contains("no-such-program: command not found on beta (PATH=");
+}
+
+#[test]
+fn where_option_selects_hosts_by_label() {
+    let Some(cluster) = start_cluster(2) else { return };
+    let args = ["--where", "name=beta,os=linux", "-n0", "-s", "echo $TITAN_HOST", ":::", "1", "2", "3"];
+    assert_eq!(run_map(&cluster, &["alpha", "beta"], &args).assert_exit_code(0).stdout_text(), "beta\n".repeat(3));
+    cluster.assert_no_leftovers(CLEANUP_TIMEOUT);
+}
+
+#[test]
+fn each_host_option_runs_everywhere_and_reports_down_host() {
+    let Some(cluster) = start_cluster(3) else { return };
+    let args = ["--each-host", "-s", "hostname"];
+    let stdout = run_map(&cluster, &HOSTS, &args).assert_exit_code(0).stdout_text();
+    let mut lines: Vec<&str> = stdout.lines().collect();
+    lines.sort_unstable();
+    assert_eq!(lines, ["alpha\talpha", "beta\tbeta", "gamma\tgamma"]);
+    cluster.testbed.host("beta").stop_sshd();
+    let output = run_map(&cluster, &HOSTS, &args).assert_exit_code(1);
+    let stdout = output.assert_stderr_contains("beta").stdout_text();
+    assert!(stdout.contains("alpha\talpha") && stdout.contains("gamma\tgamma"), "{stdout}");
+}

@@ -1,0 +1,351 @@
+//! The state of a running fault case, and the operations that a case uses to inject its fault and wait for recovery.
+
+use super::{ExpectedRecovery, FaultCase, TestWorkload};
+use crate::fault_case::batch::{MARKER_DIR, TestBatch, UNBLOCKED_TASK_COUNT};
+use crate::test_cluster::{BatchProcess, BatchProcessOutput, StderrEventLog, TestCluster};
+use crate::test_env::{ProcessOutput, WAIT_TIMEOUT};
+use crate::testbed::{ProcessInfo, Signal, TestHost, wait_until};
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::fmt::Write as _;
+use std::path::PathBuf;
+use std::thread;
+use std::time::{Duration, Instant};
+
+/// Number of slots per host in the generated cluster files.
+const SLOTS_PER_HOST: usize = 2;
+/// A suffix that identifies the command line of an agent process.
+pub const AGENT_PATTERN: &str = " watched";
+
+/// One execution of a [`FaultCase`]: the cluster and the batch that runs on it.
+pub struct FaultRun {
+    /// The client and the hosts.
+    pub cluster: TestCluster,
+    /// The type of the batch's tasks.
+    pub workload: TestWorkload,
+    pub(super) case: FaultCase,
+    pub(super) results_path: PathBuf,
+    pub(super) expected_results: BTreeMap<String, Vec<u8>>,
+    titan: Option<BatchProcess>,
+    batch_id: String,
+    pub(super) fault: InjectedFault,
+    /// The events of earlier titan processes that ran this batch, formatted as text.
+    pub previous_events: String,
+    /// Number of titan processes that have run this batch, including the current one.
+    pub(super) titan_run_count: u64,
+}
+
+/// The tasks and agents that were running when the fault was injected, and the recovery timer.
+pub(super) struct InjectedFault {
+    timer_start: Instant,
+    /// Whether the recovery timer has been restarted since the fault was injected.
+    is_timer_restarted: bool,
+    /// The tasks that were running on each affected host.
+    pub(super) running_tasks: BTreeMap<&'static str, Vec<u64>>,
+    /// The agent processes on each affected host.
+    agents: BTreeMap<&'static str, Vec<ProcessInfo>>,
+    pub(super) recovery_time: Option<Duration>,
+}
+
+impl InjectedFault {
+    fn new() -> Self {
+        Self {
+            timer_start: Instant::now(),
+            is_timer_restarted: false,
+            running_tasks: BTreeMap::new(),
+            agents: BTreeMap::new(),
+            recovery_time: None,
+        }
+    }
+}
+
+impl FaultRun {
+    /// Creates the cluster for `case` and starts its batch.
+    pub(super) fn start(case: &FaultCase, workload: TestWorkload) -> Self {
+        let cluster = TestCluster::with_testbed((case.create_testbed)());
+        let batch = TestBatch::new(&cluster, case, workload);
+        let fault = InjectedFault::new();
+        let TestBatch { args, results_path, expected_results, .. } = batch;
+        let batch_id = String::new();
+        let mut run = Self {
+            cluster,
+            workload,
+            case: *case,
+            results_path,
+            expected_results,
+            titan: None,
+            batch_id,
+            fault,
+            previous_events: String::new(),
+            titan_run_count: 0,
+        };
+        run.running_hosts().iter().for_each(|host| create_marker_dir(host));
+        run.spawn_titan(&args);
+        run
+    }
+
+    fn spawn_titan<A: AsRef<OsStr>>(&mut self, args: &[A]) {
+        self.replace_titan(BatchProcess::spawn(self.cluster.titan_command(args), self.results_path.clone()));
+    }
+
+    /// Resumes the batch with `--retry-failed`.
+    #[track_caller]
+    pub fn resume_with_retry_failed(&mut self) {
+        let batch_id = self.batch_id();
+        self.spawn_titan(&["resume", "--retry-failed", &batch_id]);
+    }
+
+    /// Asserts that beta was never UNHEALTHY.
+    #[track_caller]
+    pub fn assert_beta_stayed_healthy(&self) {
+        assert!(!self.previous_events.contains("host beta unhealthy"), "{}", self.previous_events);
+    }
+
+    /// Returns the tasks that were running on the affected hosts when the fault was injected.
+    pub fn affected_tasks(&self) -> Vec<u64> {
+        self.fault.running_tasks.values().flatten().copied().collect()
+    }
+
+    /// Makes `titan` the process that runs the batch, killing the previous process if it is still running.
+    pub fn replace_titan(&mut self, titan: BatchProcess) {
+        self.titan = None;
+        self.restart_recovery_timer();
+        self.titan = Some(titan);
+        self.titan_run_count += 1;
+    }
+
+    /// Prepares another batch for the same hosts, without starting it.
+    pub fn prepare_batch(&self, workload: TestWorkload) -> TestBatch {
+        TestBatch::new(&self.cluster, &self.case, workload)
+    }
+
+    /// Returns the path to which titan writes the batch's results.
+    pub fn results_path(&self) -> PathBuf {
+        self.results_path.clone()
+    }
+
+    /// Returns the host named `name`.
+    #[track_caller]
+    pub fn host(&self, name: &str) -> &TestHost {
+        self.cluster.testbed.host(name)
+    }
+
+    /// Returns the current titan process.
+    #[track_caller]
+    pub fn titan(&mut self) -> &mut BatchProcess {
+        self.titan.as_mut().expect("titan is not running")
+    }
+
+    /// Waits until at least one task has completed and blocked tasks occupy all slots of the affected hosts.
+    #[track_caller]
+    pub fn wait_until_midway(&mut self) {
+        let affected_hosts = self.case.affected_hosts;
+        let has_previous_run = !self.previous_events.is_empty();
+        let description = "some tasks are COMPLETED and some RUNNING on each affected host";
+        let events = self.titan().wait_and_capture_events(description, |events| {
+            let is_midway = has_previous_run || !events.completed_tasks().is_empty();
+            is_midway && affected_hosts.iter().all(|host| blocked_tasks_on(events, host).len() == SLOTS_PER_HOST)
+        });
+        if self.batch_id.is_empty() {
+            self.batch_id = self.latest_batch_id();
+        }
+        self.record_pre_fault_state(&events);
+    }
+
+    /// Records the tasks and agents that are running on the affected hosts, and starts the recovery timer.
+    #[track_caller]
+    fn record_pre_fault_state(&mut self, events: &StderrEventLog) {
+        assert!(
+            !events.completed_tasks().is_empty() || !self.previous_events.is_empty(),
+            "no task is COMPLETED yet:\n{events}"
+        );
+        let affected_hosts = self.case.affected_hosts;
+        let host_with_tasks = |host: &&'static str| (*host, blocked_tasks_on(events, host));
+        self.fault.running_tasks = affected_hosts.iter().map(host_with_tasks).collect();
+        assert!(
+            self.fault.running_tasks.values().all(|tasks| !tasks.is_empty()),
+            "an affected host has no running tasks:\n{events}"
+        );
+        if self.workload == TestWorkload::Command {
+            let have_started = || self.affected_tasks().iter().all(|task| self.start_counts().contains_key(task));
+            wait_until(WAIT_TIMEOUT, "the running tasks have written their marker files", have_started);
+        }
+        self.fault.agents = affected_hosts.iter().map(|host| (*host, self.agent_processes(host))).collect();
+        self.restart_recovery_timer();
+        self.fault.is_timer_restarted = false;
+    }
+
+    /// Restarts the recovery timer. Call this right after injecting or reverting the fault.
+    pub fn restart_recovery_timer(&mut self) {
+        self.fault.timer_start = Instant::now();
+        self.fault.recovery_time = None;
+        self.fault.is_timer_restarted = true;
+    }
+
+    /// Restarts the recovery timer, unless the case has already restarted it or has already recovered.
+    pub fn restart_recovery_timer_once(&mut self) {
+        if !self.fault.is_timer_restarted && self.fault.recovery_time.is_none() {
+            self.restart_recovery_timer();
+        }
+    }
+
+    /// Sleeps to keep the fault in place for at least `duration`. Tasks stay blocked in the meantime.
+    ///
+    /// Use this only in cases that test the duration of a fault.
+    pub fn hold_fault_for(&self, duration: Duration) {
+        thread::sleep(duration);
+    }
+
+    /// Returns the agent processes on `host`.
+    pub fn agent_processes(&self, host: &str) -> Vec<ProcessInfo> {
+        let mut processes = self.host(host).processes();
+        processes.retain(|process| process.command_line().ends_with(AGENT_PATTERN));
+        processes
+    }
+
+    /// Unblocks all tasks on all running hosts.
+    pub fn unblock_tasks(&self) {
+        for host in self.running_hosts() {
+            host.exec(&format!("mkdir -p -m 777 {MARKER_DIR}; touch {MARKER_DIR}/go {MARKER_DIR}/end"));
+        }
+    }
+
+    /// Waits for the current titan process to exit, and asserts its exit code.
+    #[track_caller]
+    pub fn wait_for_titan_exit(&mut self, expected_code: i32) -> BatchProcessOutput {
+        let output = self.titan.take().expect("titan is not running").finish();
+        assert_eq!(crate::program::exit_code(output.status), expected_code, "{}", output.events);
+        let _ = writeln!(self.previous_events, "{}", output.events);
+        output
+    }
+
+    /// Kills the current titan process with SIGKILL.
+    #[track_caller]
+    pub fn kill_titan(&mut self) {
+        self.titan().send_signal(Signal::KILL);
+        self.wait_for_titan_exit(128 + Signal::KILL.as_raw());
+    }
+
+    /// Resumes the batch.
+    #[track_caller]
+    pub fn resume(&mut self) {
+        let batch_id = self.batch_id();
+        self.spawn_titan(&["resume", &batch_id]);
+    }
+
+    /// Returns the ID of the batch.
+    pub fn batch_id(&self) -> String {
+        self.batch_id.clone()
+    }
+
+    #[track_caller]
+    fn latest_batch_id(&self) -> String {
+        let batches = self.query_json(&["batches", "--json"]);
+        let batch_id = batches.first().and_then(|object| object["batches"][0]["batch"].as_str());
+        batch_id.unwrap_or_else(|| panic!("there is no batch: {batches:?}")).to_owned()
+    }
+
+    /// Runs titan with `args`, asserts that it succeeds, and parses its stdout as JSON Lines.
+    #[track_caller]
+    pub fn query_json(&self, args: &[&str]) -> Vec<Value> {
+        ProcessOutput::from(self.cluster.run_titan(args)).assert_exit_code(0).json_lines()
+    }
+
+    /// Waits for the recovery that the case expects, then unblocks all tasks.
+    #[track_caller]
+    pub(super) fn wait_for_recovery(&mut self) {
+        match self.case.recovery {
+            _ if self.fault.recovery_time.is_some() => {}
+            ExpectedRecovery::SameAttempt => {
+                // Keep the other hosts blocked, so that they cannot take over the affected hosts' tiles.
+                self.case.affected_hosts.iter().for_each(|host| unblock_tasks_on(self.host(host)));
+                self.wait_for_original_attempts();
+            }
+            ExpectedRecovery::NewAttempt => self.wait_for_retries(),
+        }
+        self.unblock_tasks();
+    }
+
+    /// Waits until titan reports `host` as healthy.
+    #[track_caller]
+    pub fn wait_until_healthy(&mut self, host: &str) {
+        self.titan().wait_for_events(&format!("{host} is healthy"), |events| events.is_healthy(host));
+    }
+
+    /// Treats all unfinished tasks as affected. Use this for faults on the client, which affect whichever result
+    /// arrives next.
+    #[track_caller]
+    pub fn mark_unfinished_tasks_affected(&mut self) {
+        let unfinished = self.export_tasks().into_iter().filter(|task| task["state"] != "COMPLETED");
+        let tasks: Vec<u64> = unfinished.filter_map(|task| task["task"].as_u64()).collect();
+        assert!(!tasks.is_empty(), "the fault has not affected any task");
+        self.fault.running_tasks = BTreeMap::from([("laptop", tasks)]);
+    }
+
+    /// Waits until each affected host has completed the tasks that it was running when the fault was injected, and
+    /// checks that its agent was not restarted.
+    #[track_caller]
+    pub fn wait_for_original_attempts(&mut self) {
+        let running_tasks = self.fault.running_tasks.clone();
+        self.titan().wait_for_events(&format!("{running_tasks:?} are completed"), |events| {
+            running_tasks
+                .iter()
+                .all(|(host, tasks)| tasks.iter().all(|task| events.tasks_completed_on(host).contains(task)))
+        });
+        self.record_recovery_time();
+        // A host may have no agent left if the batch has finished. Poll, because an agent's child has the agent's
+        // command line between fork and exec.
+        let has_original_agents = |(host, agents): (&&str, &Vec<ProcessInfo>)| {
+            self.agent_processes(host).iter().all(|agent| agents.contains(agent))
+        };
+        let are_agents_unchanged = || self.fault.agents.iter().all(has_original_agents);
+        wait_until(WAIT_TIMEOUT, "no affected host has a new agent", are_agents_unchanged);
+    }
+
+    /// Waits until every affected task has started a new attempt.
+    #[track_caller]
+    pub fn wait_for_retries(&mut self) {
+        // New attempts need free slots. Keep the affected hosts blocked while their original attempts could still
+        // complete the tasks.
+        let is_resumed = self.titan_run_count > 1;
+        match is_resumed {
+            true => self.unblock_tasks(),
+            false => self.unaffected_hosts().for_each(unblock_tasks_on),
+        }
+        let tasks = self.affected_tasks();
+        let expected_starts = if is_resumed { 1 } else { 2 };
+        self.titan().wait_for_events(&format!("{tasks:?} are retried"), |events| {
+            tasks.iter().all(|task| events.start_count(*task) >= expected_starts)
+        });
+        self.record_recovery_time();
+    }
+
+    /// Records the recovery time, unless it has already been recorded.
+    fn record_recovery_time(&mut self) {
+        self.fault.recovery_time.get_or_insert(self.fault.timer_start.elapsed());
+    }
+
+    fn unaffected_hosts(&self) -> impl Iterator<Item = &TestHost> {
+        self.running_hosts().into_iter().filter(|host| !self.case.affected_hosts.contains(&host.name()))
+    }
+
+    pub(super) fn running_hosts(&self) -> Vec<&TestHost> {
+        self.cluster.testbed.hosts().iter().filter(|host| host.is_up()).collect()
+    }
+}
+
+/// Returns the tasks that are running on `host` and waiting for the gate file.
+fn blocked_tasks_on(events: &StderrEventLog, host: &str) -> Vec<u64> {
+    events.tasks_running_on(host).into_iter().filter(|task| *task >= UNBLOCKED_TASK_COUNT).collect()
+}
+
+/// Creates [`MARKER_DIR`] on `host`.
+pub fn create_marker_dir(host: &TestHost) {
+    host.exec(&format!("mkdir -p -m 777 {MARKER_DIR}"));
+}
+
+/// Unblocks the tasks on `host`.
+pub fn unblock_tasks_on(host: &TestHost) {
+    host.exec(&format!("mkdir -p -m 777 {MARKER_DIR}; touch {MARKER_DIR}/go"));
+}

@@ -1,0 +1,51 @@
+//! Cluster files whose host runs a shell script instead of an agent, for testing how titan handles protocol violations.
+
+use titan_proto::PROTOCOL_VERSION;
+use titan_proto::handshake::{Hello, HostEnvironment, PeerRole};
+use titan_proto::id::Epoch;
+
+/// Shell script that consumes titan's bootstrap script from stdin and prints a reply. `ANSWER` is a placeholder for the
+/// reply. Titan treats all subsequent output as coming from the agent.
+const REPLY_SCRIPT: &str = r#"while read -r line; do case "$line" in m=*) mark=${line#m=};; "titan_start; }") break;; esac; done; printf '%s ANSWER\n' "$mark""#;
+
+/// Encodes an agent's `Hello` message with the given protocol version and build.
+pub fn encode_hello(version: u16, build: &str) -> Vec<u8> {
+    let hello = Hello {
+        version,
+        role: PeerRole::Agent,
+        build: build.to_owned(),
+        target: "x86_64-linux".to_owned(),
+        cores: 2,
+        memory_bytes: 4 << 30,
+        kernels: vec!["mandelbrot".to_owned()],
+        batch: None,
+        session: None,
+        epoch: Epoch(0),
+        last_received: 0,
+        is_sole_agent: false,
+        adopts_attempts: false,
+        environment: HostEnvironment::default(),
+    };
+    hello.encode()
+}
+
+/// Encodes a `Hello` message that matches titan's own protocol version and build.
+pub fn valid_hello() -> Vec<u8> {
+    encode_hello(PROTOCOL_VERSION, &titan_agent::build_id())
+}
+
+/// Returns a cluster file with one host, named `stranger`, whose connection command runs `script`.
+pub fn cluster_with_script(script: &str) -> String {
+    format!("[[host]]\nname = \"stranger\"\ncommand = [\"sh\", \"-c\", '''\n{script}''']\n")
+}
+
+/// Returns a cluster file whose host reports that the agent is already installed, then runs `script` in place of the
+/// agent.
+pub fn cluster_with_fake_agent(script: &str) -> String {
+    cluster_with_bootstrap_reply("have", script)
+}
+
+/// Returns a cluster file whose host sends `reply` in response to the bootstrap script, then runs `script`.
+pub fn cluster_with_bootstrap_reply(reply: &str, script: &str) -> String {
+    cluster_with_script(&format!("{}\n{script}", REPLY_SCRIPT.replace("ANSWER", reply)))
+}

@@ -1,0 +1,143 @@
+//! Decides when queued attempts are dispatched to the executors.
+//!
+//! Normally, an attempt is dispatched when a slot is free. Two optimizations reduce the overhead for very short tasks:
+//! fast kernel tasks are started in bursts, and fast commands are dispatched early to wait for a slot.
+
+use std::collections::VecDeque;
+
+use titan_proto::id::{AttemptId, TaskId};
+use titan_proto::message::{TaskPayload, ToManager};
+use titan_proto::time::Timestamp;
+
+use super::{
+    Agent, AgentEffect, AttemptKind, FAST_COMMAND_THRESHOLD, FAST_KERNEL_THRESHOLD, MAX_UNACKNOWLEDGED_BYTES,
+    QueuedAttempt, RunningAttempt,
+};
+
+/// Maximum number of fast kernel tasks in a burst, per slot.
+pub(super) const MAX_BURST_PER_SLOT: usize = 128;
+/// Maximum total size of a burst. If the agent crashes, any task in the burst could be the cause.
+const MAX_BURST_SIZE: usize = 1_024;
+/// Maximum number of fast commands per slot that are dispatched early. A slot's thread takes the next of these without
+/// involving the event loop.
+pub(super) const MAX_WAITING_PER_SLOT: usize = 16;
+
+impl Agent {
+    pub(super) fn dispatch_queued(&mut self, now: Timestamp, effects: &mut Vec<AgentEffect>) {
+        // The lease may have expired while the agent was suspended. Start nothing until the manager renews it.
+        if !self.lease.is_zero() && now.since(self.lease_renewed_at) >= self.lease {
+            return;
+        }
+        let burst_size = self.burst_size();
+        self.start_replicas(effects);
+        while !self.has_exited && self.unacknowledged_bytes < MAX_UNACKNOWLEDGED_BYTES {
+            let Some(index) = self.next_dispatchable() else { return };
+            // Commands that are already waiting for a slot have priority.
+            let can_start_now = self.awaiting_slot.is_empty()
+                && self.running_count() < self.concurrency_limit(&self.queue[index], burst_size);
+            if !can_start_now && !self.can_dispatch_early(&self.queue[index]) {
+                return;
+            }
+            let Some(QueuedAttempt { attempt, task, attempt_count, payload, .. }) = self.queue.remove(index) else {
+                return;
+            };
+            if can_start_now {
+                self.mark_started(attempt, task, attempt_kind(&payload, attempt_count), effects);
+            } else {
+                self.awaiting_slot.insert(attempt, task);
+            }
+            effects.push(AgentEffect::Start { attempt, task, attempt_count, payload, waits_for_slot: !can_start_now });
+        }
+    }
+
+    /// Returns the queue index of the next attempt to dispatch.
+    ///
+    /// An attempt may overtake those that are waiting for inputs, unless there is only one slot: users choose a single
+    /// slot to run tasks in order. Replicas occupy no slot, so they never block the queue.
+    fn next_dispatchable(&self) -> Option<usize> {
+        let blocks_queue = |queued: &QueuedAttempt| self.slots == 1 && !self.service_jobs.contains(&queued.task.job);
+        let index = self.queue.iter().position(|queued| !queued.waits_for_inputs || blocks_queue(queued))?;
+        (!self.queue[index].waits_for_inputs).then_some(index)
+    }
+
+    /// Starts all queued service replicas whose inputs are available. Replicas do not wait for slots.
+    fn start_replicas(&mut self, effects: &mut Vec<AgentEffect>) {
+        let is_ready_replica =
+            |queued: &QueuedAttempt| self.service_jobs.contains(&queued.task.job) && !queued.waits_for_inputs;
+        if self.service_jobs.is_empty() || self.has_exited || !self.queue.iter().any(is_ready_replica) {
+            return;
+        }
+        let (replicas, others): (VecDeque<_>, _) =
+            std::mem::take(&mut self.queue).into_iter().partition(is_ready_replica);
+        self.queue = others;
+        for QueuedAttempt { attempt, task, attempt_count, payload, .. } in replicas {
+            self.mark_started(attempt, task, AttemptKind::Replica, effects);
+            effects.push(AgentEffect::Start { attempt, task, attempt_count, payload, waits_for_slot: false });
+        }
+    }
+
+    /// Records an attempt as running and notifies the manager.
+    pub(super) fn mark_started(
+        &mut self,
+        attempt: AttemptId,
+        task: TaskId,
+        kind: AttemptKind,
+        effects: &mut Vec<AgentEffect>,
+    ) {
+        self.add_running(attempt, task, kind);
+        effects.push(AgentEffect::Send(ToManager::Started { attempt }));
+    }
+
+    pub(super) fn add_running(&mut self, attempt: AttemptId, task: TaskId, kind: AttemptKind) {
+        self.running.insert(attempt, RunningAttempt { task, kind });
+        self.running_by_kind[kind as usize] += 1;
+    }
+
+    fn all_running_are(&self, kind: AttemptKind) -> bool {
+        self.running_by_kind[kind as usize] == self.running_count()
+    }
+
+    /// Returns true if an attempt may be dispatched before a slot is free.
+    ///
+    /// This applies to fast commands when the queue is long and only commands are running. It saves waking a slot's
+    /// thread for each command.
+    fn can_dispatch_early(&self, queued: &QueuedAttempt) -> bool {
+        let slots = self.capacity as usize;
+        matches!(queued.payload, TaskPayload::Command(_))
+            && queued.attempt_count <= 1
+            && self.average_command_time < FAST_COMMAND_THRESHOLD
+            && self.awaiting_slot.len() < slots * MAX_WAITING_PER_SLOT
+            && self.all_running_are(AttemptKind::Command)
+            && self.queue.len() >= slots * MAX_WAITING_PER_SLOT
+    }
+
+    /// Returns how many fast kernel tasks may be in flight at once, or 0 if no burst should start now.
+    ///
+    /// Dispatching such tasks individually would take longer than computing them, so the threads work through a burst
+    /// instead. A new burst starts once half of the previous one has finished. A burst takes at most half of the queue,
+    /// so that the manager can still recall the rest if the tasks turn out to be slow.
+    fn burst_size(&self) -> usize {
+        let max_size = (self.queue.len() / 2).min(self.capacity as usize * MAX_BURST_PER_SLOT).min(MAX_BURST_SIZE);
+        if self.average_kernel_time < FAST_KERNEL_THRESHOLD && self.running_count() <= max_size / 2 {
+            max_size
+        } else {
+            0
+        }
+    }
+
+    /// Returns the limit on running attempts below which `queued` may start: the capacity, or more during a burst.
+    fn concurrency_limit(&self, queued: &QueuedAttempt, burst_size: usize) -> usize {
+        let can_burst = attempt_kind(&queued.payload, queued.attempt_count) == AttemptKind::Kernel
+            && self.all_running_are(AttemptKind::Kernel);
+        let slots = self.capacity as usize;
+        if can_burst { slots.max(burst_size) } else { slots }
+    }
+}
+
+fn attempt_kind(payload: &TaskPayload, attempt_count: u32) -> AttemptKind {
+    match payload {
+        TaskPayload::Command(_) => AttemptKind::Command,
+        TaskPayload::JobKernel | TaskPayload::KernelRun { .. } if attempt_count > 1 => AttemptKind::KernelRetry,
+        TaskPayload::JobKernel | TaskPayload::KernelRun { .. } => AttemptKind::Kernel,
+    }
+}

@@ -1,0 +1,108 @@
+//! Lists and prunes the agent executables in the host cache.
+
+use std::ffi::OsStr;
+use std::fs::{self, File, TryLockError};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use titan_platform::{bundle, directories, executable};
+
+use crate::{cache, private_dir};
+
+/// File name prefix of a cached agent. The rest of the name is the executable's hash.
+const AGENT_PREFIX: &str = "agent-";
+/// File name prefix of an agent that is still being uploaded.
+const PARTIAL_UPLOAD_PREFIX: &str = ".agent-";
+const HASH_DIGITS: usize = 64;
+/// Number of agents that survive pruning: the current executable and the newest others.
+const MAX_CACHED_AGENTS: usize = 5;
+/// Age at which a partial upload is considered abandoned.
+const MAX_PARTIAL_UPLOAD_AGE: Duration = Duration::from_hours(1);
+
+/// Removes old agents and abandoned uploads, if this process was started from a host cache.
+pub(crate) fn prune_cache() {
+    let Ok(current_exe) = executable::path() else { return };
+    if let (Some(dir), Some(name)) = (current_exe.parent(), current_exe.file_name())
+        && is_agent_name(name)
+        && private_dir::is_private(dir)
+        // After a reboot, a host daemon of Titan 0.2.0 can only be restarted from its cached executable.
+        && legacy_daemon_roots().flat_map(fs::read_dir).flatten().next().is_none()
+    {
+        prune(dir, name);
+    }
+}
+
+/// Returns the paths of the agents in all of the current user's cache directories.
+pub fn cached_agents() -> Vec<PathBuf> {
+    let entries = cache::existing_dirs().flat_map(fs::read_dir).flatten().flatten();
+    entries.filter(|entry| is_agent_name(&entry.file_name())).map(|entry| entry.path()).collect()
+}
+
+/// Returns the existing directories under which Titan 0.2.0 stored the state of its host daemons.
+pub fn legacy_daemon_roots() -> impl Iterator<Item = PathBuf> {
+    let fallback = format!("/var/tmp/titan-deputies-{}", rustix::process::geteuid().as_raw());
+    let preferred = directories::state().map(|state_home| state_home.join("titan/deputies"));
+    let fallback = Some(PathBuf::from(fallback)).filter(|root| private_dir::is_private(root));
+    preferred.filter(|root| root.is_dir()).into_iter().chain(fallback)
+}
+
+fn prune(dir: &Path, current_name: &OsStr) {
+    let mut agents = Vec::new();
+    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+        let (name, Ok(metadata)) = (entry.file_name(), entry.metadata()) else { continue };
+        if is_agent_name(&name) && name != current_name {
+            agents.push((cache::age(&metadata), entry.path()));
+        } else if name.as_encoded_bytes().starts_with(PARTIAL_UPLOAD_PREFIX.as_bytes())
+            && cache::age(&metadata) > MAX_PARTIAL_UPLOAD_AGE
+        {
+            let _ = fs::remove_file(entry.path());
+        }
+    }
+    titan_collections::sort(&mut agents);
+    for (_, path) in agents.iter().skip(MAX_CACHED_AGENTS - 1) {
+        let library_dir = path.with_extension(bundle::EXTENSION);
+        // A process that uses the bundled libraries holds a shared lock on the executable. Keep its files, because it
+        // needs them to re-execute itself.
+        let is_locked = |file: File| matches!(file.try_lock(), Err(TryLockError::WouldBlock));
+        if !(library_dir.exists() && File::open(path).is_ok_and(is_locked)) {
+            let _ = fs::remove_dir_all(library_dir);
+            let _ = fs::remove_file(path);
+        }
+    }
+}
+
+fn is_agent_name(name: &OsStr) -> bool {
+    let hash = name.to_str().and_then(|name| name.strip_prefix(AGENT_PREFIX));
+    hash.is_some_and(|hash| hash.len() == HASH_DIGITS && hash.bytes().all(|byte| byte.is_ascii_hexdigit()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prune_removes_old_agents_and_abandoned_uploads() {
+        let dir = tempfile::tempdir().unwrap();
+        let now = cache::wall_clock();
+        let create_file = |name: &str, age: Duration| {
+            let file = File::create(dir.path().join(name)).unwrap();
+            file.set_modified(now - age).unwrap();
+        };
+        let agent_name = |number: u64| format!("agent-{number:064x}");
+        let minute = Duration::from_mins(1);
+        // The current agent is kept although it is the oldest.
+        create_file(&agent_name(0), minute * 90);
+        (1..9).for_each(|number| create_file(&agent_name(number), minute * number as u32));
+        create_file(".agent-host-1", minute * 59);
+        create_file(".agent-host-2", minute * 61);
+        create_file("agent-of-somebody", minute * 1000);
+        prune(dir.path(), OsStr::new(&agent_name(0)));
+        let mut remaining: Vec<String> =
+            fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
+        remaining.sort();
+        let mut expected: Vec<String> = (0..5).map(agent_name).collect();
+        expected.extend([".agent-host-1".to_owned(), "agent-of-somebody".to_owned()]);
+        expected.sort();
+        assert_eq!(remaining, expected);
+    }
+}

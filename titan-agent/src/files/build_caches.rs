@@ -1,0 +1,91 @@
+//! Sends the changes that a task made to build caches such as `target/` or `node_modules/`, for use by dependent tasks.
+
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use titan_collections::SortedMap;
+use titan_proto::files::{ContentSource, FileEntry};
+
+use super::archive::{self, ArchiveEntryError, RecordSink};
+use super::changes::{ChangeRole, FileChange};
+use super::materialize::as_path;
+use super::retained::MIN_ACCOUNTED_BYTES;
+use super::workspace::WorkspaceChanges;
+
+/// Maximum total size of the build caches that an agent sends. The limit is needed because every task of a large job
+/// may build its own cache.
+const MAX_SENT_BYTES: u64 = 2 << 30;
+
+/// The changes to one build cache. Either all of them are sent or none.
+#[derive(Debug, Default)]
+pub(crate) struct BuildCacheChanges<'c> {
+    written: Vec<&'c FileChange>,
+    deleted: Vec<&'c FileEntry>,
+}
+
+/// The reason why the changes to a build cache cannot be sent.
+#[derive(Debug, thiserror::Error)]
+enum BuildCacheError {
+    #[error("cannot send {path}: {source}")]
+    Entry { path: PathBuf, source: ArchiveEntryError },
+    #[error("a host sends at most {} GiB of caches; name the files that they need in 'outputs'", MAX_SENT_BYTES >> 30)]
+    TooLarge,
+}
+
+/// Groups the build cache changes by cache root, and adds their size to `sent_bytes`. Omits any cache that cannot be
+/// sent, and calls `warn` for it.
+pub(crate) fn select_sendable<'c>(
+    root: &Path,
+    changes: &'c WorkspaceChanges,
+    sent_bytes: &AtomicU64,
+    warn: impl Fn(String),
+) -> SortedMap<&'c [u8], BuildCacheChanges<'c>> {
+    let mut caches: SortedMap<&[u8], BuildCacheChanges<'_>> = SortedMap::new();
+    for change in changes.written.iter().filter(|change| change.role == ChangeRole::Cache) {
+        if let Some(cache_root) = changes.cache_roots.root_of(&change.path) {
+            caches.entry(cache_root).or_default().written.push(change);
+        }
+    }
+    for input in changes.invalidated_inputs.iter().filter(|input| changes.get(&input.path).is_none()) {
+        if let Some(cache_root) = changes.cache_roots.root_of(&input.path) {
+            caches.entry(cache_root).or_default().deleted.push(input);
+        }
+    }
+    caches.retain(|cache_root, cache_changes| {
+        let Err(reason) = cache_changes.reserve(root, sent_bytes) else { return true };
+        warn(format!("later tasks do not get the changes in {}: {reason}", as_path(cache_root).display()));
+        false
+    });
+    caches
+}
+
+impl BuildCacheChanges<'_> {
+    /// Checks that every changed file can be packed, and adds their size to `sent_bytes` if it stays within the limit.
+    fn reserve(&self, root: &Path, sent_bytes: &AtomicU64) -> Result<(), BuildCacheError> {
+        for change in &self.written {
+            let abs_path = root.join(as_path(&change.path));
+            let check_readable =
+                || (!abs_path.is_symlink()).then(|| File::open(&abs_path))?.err().map(ArchiveEntryError::Unreadable);
+            if let Some(source) = archive::find_entry_error(root, &change.path).or_else(check_readable) {
+                return Err(BuildCacheError::Entry { path: as_path(&change.path).to_owned(), source });
+            }
+        }
+        let bytes: u64 = self.written.iter().map(|change| change.bytes.max(MIN_ACCOUNTED_BYTES)).sum();
+        let add_within_limit =
+            |current_bytes: u64| current_bytes.checked_add(bytes).filter(|total| *total <= MAX_SENT_BYTES);
+        sent_bytes
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add_within_limit)
+            .map(drop)
+            .map_err(|_| BuildCacheError::TooLarge)
+    }
+
+    pub(crate) fn pack(&self, root: &Path, cache_root: &[u8], sink: RecordSink<'_>) -> io::Result<()> {
+        archive::pack_annotation(&FileEntry::cache_annotation(cache_root), sink)?;
+        self.deleted.iter().try_for_each(|&input| archive::pack_annotation(&input.clone().into_removal(), sink))?;
+        self.written
+            .iter()
+            .try_for_each(|change| archive::pack_entry(root, &change.path, ContentSource::Inline, None, sink))
+    }
+}

@@ -1,0 +1,206 @@
+//! Materializes file entries: creates the files, directories and symlinks that they describe in a task directory.
+//!
+//! Files are cloned (reflinked) if the file system supports it, and copied otherwise. They are never hard-linked,
+//! because a task's writes must not reach the host cache or the original files. Programs such as gzip also refuse files
+//! with several links.
+
+use std::ffi::OsStr;
+use std::fs::{self, File, Metadata, OpenOptions, Permissions};
+use std::io::{self, Read, Seek, SeekFrom};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use titan_platform::fs::copy;
+use titan_platform::timestamps;
+use titan_proto::files::{BlobId, ContentSource, FileEntry, FileEntryKind, is_safe_symlink, parent_dirs};
+use titan_proto::message::AttemptOutcome;
+
+use super::blobs;
+use crate::cache;
+
+/// An error creating an entry in a task directory.
+#[derive(Debug)]
+pub(crate) enum MaterializeError {
+    /// The source file of an input no longer exists.
+    OriginalMissing { original: PathBuf },
+    /// The content of an input does not match its hash.
+    HashMismatch { path: Vec<u8> },
+    /// An I/O error at `path`. An empty path refers to the task directory itself.
+    Io { path: Vec<u8>, error: io::Error },
+}
+
+impl MaterializeError {
+    /// Returns a function for `map_err` that adds `rel_path` to an I/O error.
+    pub(crate) fn io_at(rel_path: &[u8]) -> impl Fn(io::Error) -> Self {
+        move |error| Self::Io { path: rel_path.to_vec(), error }
+    }
+
+    pub(crate) fn is_disk_full(&self) -> bool {
+        matches!(self, Self::Io { error, .. } if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded))
+    }
+
+    pub(crate) fn into_outcome(self, host: &str) -> AttemptOutcome {
+        match self {
+            Self::OriginalMissing { original } => {
+                AttemptOutcome::inputs_changed(format!("input {} no longer exists", original.display()))
+            }
+            Self::HashMismatch { path } => AttemptOutcome::inputs_changed(format!(
+                "input '{}' was modified after Titan had read it",
+                as_path(&path).display()
+            )),
+            Self::Io { path, error } if path.is_empty() => {
+                AttemptOutcome::host_degraded(format!("cannot create a scratch directory on {host}: {error}"))
+            }
+            Self::Io { path, error } => AttemptOutcome::host_degraded(format!(
+                "cannot create {} in the task directory on {host}: {error}",
+                as_path(&path).display()
+            )),
+        }
+    }
+}
+
+/// A byte range of an open file.
+pub(crate) struct FileRange {
+    pub(crate) file: File,
+    pub(crate) offset: u64,
+    pub(crate) bytes: u64,
+    /// The file's expected modification time, or `None` if a matching time would not prove that the file is unchanged.
+    pub(crate) trusted_mtime: Option<SystemTime>,
+}
+
+pub(crate) fn as_path(bytes: &[u8]) -> &Path {
+    Path::new(OsStr::from_bytes(bytes))
+}
+
+/// Creates a directory and its ancestors. Replaces any symlink that points outside `root`, so that later writes cannot
+/// escape through it.
+pub(crate) fn create_dirs(root: &Path, rel_path: &[u8]) -> io::Result<()> {
+    for rel_path in parent_dirs(rel_path).chain([rel_path]).filter(|rel_path| !rel_path.is_empty()) {
+        let dir = root.join(as_path(rel_path));
+        let is_safe_link =
+            || fs::read_link(&dir).is_ok_and(|target| is_safe_symlink(rel_path, target.as_os_str().as_bytes()));
+        match fs::symlink_metadata(&dir) {
+            Ok(metadata) if metadata.is_dir() || (is_safe_link() && is_within(root, &dir) && dir.is_dir()) => {
+                continue;
+            }
+            Ok(_) => fs::remove_file(&dir)?,
+            Err(_) => {}
+        }
+        fs::create_dir(&dir)?;
+    }
+    Ok(())
+}
+
+/// Returns true unless `path` resolves to a location outside `root`.
+pub(crate) fn is_within(root: &Path, path: &Path) -> bool {
+    match (fs::canonicalize(root), fs::canonicalize(path)) {
+        (Ok(root), Ok(path)) => path.starts_with(root),
+        // A path that does not exist cannot point outside.
+        _ => true,
+    }
+}
+
+/// Creates `entry` below `root`, replacing any existing file. The parent directory must exist.
+///
+/// This does not set the mode of a directory. Call [`set_metadata`] after populating it.
+pub(super) fn create_entry(
+    root: &Path,
+    entry: &FileEntry,
+    store_dirs: &[PathBuf],
+) -> Result<Metadata, MaterializeError> {
+    let dest = root.join(as_path(&entry.path));
+    let io_error = MaterializeError::io_at(&entry.path);
+    let (len_bytes, content) = match &entry.kind {
+        FileEntryKind::Directory => {
+            return create_dirs(root, &entry.path).and_then(|()| fs::symlink_metadata(&dest)).map_err(io_error);
+        }
+        FileEntryKind::Symlink { target } => {
+            return create_or_replace(&dest, || symlink(as_path(target), &dest))
+                .and_then(|()| fs::symlink_metadata(&dest))
+                .map_err(io_error);
+        }
+        FileEntryKind::File { bytes, content } => (*bytes, content),
+    };
+    let mut file = create_or_replace(&dest, || create_private_file(&dest)).map_err(&io_error)?;
+    let open_original = |source: &[u8]| {
+        File::open(as_path(source)).map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound => MaterializeError::OriginalMissing { original: as_path(source).to_owned() },
+            _ => io_error(error),
+        })
+    };
+    match content {
+        _ if len_bytes == 0 => {}
+        ContentSource::Blob(blob) => {
+            File::open(blobs::find_path(store_dirs, *blob))
+                .and_then(|mut blob_file| copy(&mut blob_file, &mut file))
+                .map_err(&io_error)?;
+        }
+        ContentSource::LocalFile(source) => copy(&mut open_original(source)?, &mut file).map_err(&io_error)?,
+        ContentSource::LocalBlob { blob, path: source, offset } => {
+            // Open the original before checking the store. The manager stores the old version of a file before
+            // replacing the file, so this order guarantees that one of the two has the expected content.
+            let original = open_original(source);
+            let (source_file, offset, trusts_mtime) = match File::open(blobs::find_path(store_dirs, *blob)) {
+                Ok(blob_file) => (blob_file, 0, true),
+                Err(_) => (original?, *offset, *offset == 0 && !timestamps::can_miss_writes(as_path(source))),
+            };
+            let range = FileRange {
+                file: source_file,
+                offset,
+                bytes: len_bytes,
+                trusted_mtime: trusts_mtime.then(|| entry.modified()),
+            };
+            if !copy_verified(range, *blob, &mut file).map_err(&io_error)? {
+                return Err(MaterializeError::HashMismatch { path: entry.path.clone() });
+            }
+        }
+        ContentSource::Inline | ContentSource::InlineUnchanged | ContentSource::LocalRange { .. } => {
+            return Err(io_error(io::Error::other("the file contents are missing")));
+        }
+    }
+    set_metadata(&file, entry).and_then(|()| file.metadata()).map_err(io_error)
+}
+
+/// Calls `create`. If `path` already exists, removes it and calls `create` again.
+fn create_or_replace<T>(path: &Path, create: impl Fn() -> io::Result<T>) -> io::Result<T> {
+    match create() {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+            cache::force_remove(path);
+            create()
+        }
+        result => result,
+    }
+}
+
+/// Copies a range of a file to `dest`. Returns false if the copy does not have the hash `blob`.
+///
+/// Skips hashing if the range covers the entire file and the modification time proves that the file is unchanged.
+fn copy_verified(range: FileRange, blob: BlobId, dest: &mut File) -> io::Result<bool> {
+    let FileRange { file: mut source, offset, bytes, trusted_mtime } = range;
+    let is_unchanged = |file: &File| {
+        file.metadata().is_ok_and(|metadata| metadata.len() == bytes && metadata.modified().ok() == trusted_mtime)
+    };
+    if trusted_mtime.is_some() && is_unchanged(&source) {
+        copy(&mut source, dest)?;
+        if is_unchanged(&source) {
+            return Ok(true);
+        }
+    } else {
+        source.seek(SeekFrom::Start(offset))?;
+        io::copy(&mut source.take(bytes), dest)?;
+    }
+    dest.rewind()?;
+    Ok(blobs::hash_file(dest)? == blob)
+}
+
+pub(super) fn create_private_file(path: &Path) -> io::Result<File> {
+    OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path)
+}
+
+/// Sets the mode and the modification time of a file or directory.
+pub(super) fn set_metadata(file: &File, entry: &FileEntry) -> io::Result<()> {
+    file.set_modified(entry.modified())?;
+    file.set_permissions(Permissions::from_mode(entry.mode & 0o7777))
+}

@@ -1,0 +1,100 @@
+//! Stores the idle workspaces of synced projects in the host cache, so that the next batch copies only the files that
+//! changed.
+//!
+//! A workspace enters and leaves the cache by an atomic rename, so only one agent can claim it. If the scratch
+//! directory and the cache are on different file systems, the rename fails and the workspace is not cached.
+
+use std::fs;
+use std::hash::{BuildHasher, RandomState};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use titan_platform::machine;
+use titan_proto::codec;
+use titan_proto::command::ProjectId;
+use titan_proto::files::FileEntry;
+
+use super::pool::total_bytes;
+use super::stamp::MetadataStamp;
+use super::workspace::TaskWorkspace;
+use crate::cache;
+
+/// The subdirectory of the host cache. Each entry is a directory named `PROJECT-BYTES-RANDOM` that contains
+/// [`FILES_DIR`] and [`MANIFEST_FILE`].
+const CACHE_SUBDIR: &str = "projects";
+const FILES_DIR: &str = "files";
+const MANIFEST_FILE: &str = "manifest";
+const MAX_AGE: Duration = Duration::from_hours(7 * 24);
+
+/// The boot token, the shared inputs and their stamps. Cached files are not synced to disk, so the boot token is used
+/// to reject them after a reboot.
+type WorkspaceManifest = (String, Vec<FileEntry>, Vec<Option<MetadataStamp>>);
+
+/// Moves workspaces into the cache. Then evicts expired entries, and the oldest entries that do not fit in `max_bytes`.
+pub(crate) fn store_all(workspaces: Vec<(ProjectId, TaskWorkspace)>, max_bytes: u64) {
+    let Some(Ok(projects_dir)) = (!workspaces.is_empty()).then(|| cache::create_subdirectory(CACHE_SUBDIR)) else {
+        return;
+    };
+    for (project, workspace) in workspaces {
+        let name = format!(
+            "{:016x}-{}-{:x}",
+            project.0,
+            total_bytes(&workspace.shared_inputs),
+            RandomState::new().hash_one(0)
+        );
+        if store(&workspace, &projects_dir.join(&name)).is_err() {
+            cache::force_remove(&projects_dir.join(name));
+        }
+    }
+    let with_age = |entry_dir: PathBuf| Some((cache::age(&fs::metadata(&entry_dir).ok()?), entry_dir));
+    let mut entries: Vec<(Duration, PathBuf)> = cache::dir_entries(&projects_dir).filter_map(with_age).collect();
+    titan_collections::sort(&mut entries);
+    let mut retained_bytes = 0_u64;
+    for (age, entry_dir) in entries {
+        let bytes = file_name(&entry_dir).split('-').nth(1).and_then(|bytes| bytes.parse().ok()).unwrap_or(u64::MAX);
+        match retained_bytes.checked_add(bytes).filter(|new_total| *new_total <= max_bytes && age <= MAX_AGE) {
+            Some(new_total) => retained_bytes = new_total,
+            None => cache::force_remove(&entry_dir),
+        }
+    }
+    let _ = fs::remove_dir(projects_dir);
+}
+
+fn store(workspace: &TaskWorkspace, entry_dir: &Path) -> io::Result<()> {
+    fs::create_dir(entry_dir)?;
+    fs::rename(&workspace.path, entry_dir.join(FILES_DIR))?;
+    let manifest = codec::encode_large(&(machine::boot_token(), &*workspace.shared_inputs, &workspace.shared_stamps))
+        .map_err(io::Error::other)?;
+    fs::write(entry_dir.join(MANIFEST_FILE), [&crc32fast::hash(&manifest).to_le_bytes()[..], &manifest].concat())
+}
+
+/// Moves a cached workspace of `project` to `dest`. Returns `None` if there is no valid one.
+pub(crate) fn take(project: ProjectId, dest: &Path) -> Option<TaskWorkspace> {
+    let prefix = format!("{:016x}-", project.0);
+    let mut entries = cache::subdirectory_entries(CACHE_SUBDIR)
+        .filter(|entry_dir| file_name(entry_dir).starts_with(&prefix) && entry_dir.join(MANIFEST_FILE).exists());
+    let entry_dir = entries.find(|entry_dir| fs::rename(entry_dir.join(FILES_DIR), dest).is_ok())?;
+    let manifest = read_manifest(&entry_dir.join(MANIFEST_FILE));
+    cache::force_remove(&entry_dir);
+    let workspace = manifest
+        .map(|(_, shared_inputs, stamps)| TaskWorkspace::from_parts(dest.to_owned(), Arc::new(shared_inputs), stamps));
+    if workspace.is_none() {
+        cache::force_remove(dest);
+    }
+    workspace
+}
+
+fn read_manifest(path: &Path) -> Option<WorkspaceManifest> {
+    let bytes = fs::read(path).ok()?;
+    let (_, manifest) =
+        bytes.split_first_chunk().filter(|(crc, manifest)| crc32fast::hash(manifest).to_le_bytes() == **crc)?;
+    codec::decode_large(manifest)
+        .ok()
+        .filter(|(boot_token, ..): &WorkspaceManifest| *boot_token == machine::boot_token())
+}
+
+fn file_name(entry_dir: &Path) -> &str {
+    entry_dir.file_name().and_then(|name| name.to_str()).unwrap_or_default()
+}

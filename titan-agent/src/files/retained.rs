@@ -1,0 +1,270 @@
+//! Retains the files that tasks wrote but the manager did not download, until `titan fetch` retrieves them or they
+//! expire.
+//!
+//! The files are stored in the host cache, in `kept/BATCH_KEY/TASK_ATTEMPT`.
+
+use std::fs::{self, DirBuilder, File, Permissions};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::time::Duration;
+use std::{fmt, io};
+
+use titan_platform::sync::lock;
+use titan_proto::files::parent_dirs;
+use titan_proto::id::{AttemptId, TaskId};
+use titan_proto::message::RetainedFiles;
+
+use super::archive::relative_symlink_target;
+use super::changes::{ChangeRole, FileChange, walk};
+use super::materialize::{self, as_path};
+use crate::cache;
+
+const CACHE_SUBDIR: &str = "kept";
+/// Maximum total size of the retained files on a host.
+const MAX_RETAINED_BYTES: u64 = 10 << 30;
+/// How long a batch's files are retained after the last attempt that added any.
+const MAX_AGE: Duration = Duration::from_hours(14 * 24);
+/// Each file and directory counts as at least this size, so that a size limit also bounds the number of files.
+pub(super) const MIN_ACCOUNTED_BYTES: u64 = 4 << 10;
+
+/// The retained files of one batch on this host.
+#[derive(Debug)]
+pub(crate) struct RetainedFileStore {
+    pub(crate) batch_key: u64,
+    /// The disk usage of all retained files, measured on first use.
+    usage: Mutex<Option<RetainedUsage>>,
+}
+
+#[derive(Debug)]
+struct RetainedUsage {
+    batch_dir: PathBuf,
+    max_bytes: u64,
+    batch_bytes: u64,
+    /// The directories of other batches and their sizes in bytes, newest first.
+    other_batches: Vec<(PathBuf, u64)>,
+}
+
+/// Identifies an attempt of a task. Its `Display` form is used to name the attempt's directories.
+#[derive(Clone, Copy)]
+pub(crate) struct AttemptKey {
+    pub(crate) task: TaskId,
+    pub(crate) attempt: AttemptId,
+}
+
+impl AttemptKey {
+    pub(crate) fn parse(name: &str) -> Option<Self> {
+        let (task, attempt) = name.split_once('_')?;
+        Some(Self { task: TaskId::parse(task)?, attempt: AttemptId::parse(attempt)? })
+    }
+}
+
+impl fmt::Display for AttemptKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}_{}", self.task, self.attempt)
+    }
+}
+
+/// Lists the attempts of a batch that have retained files.
+pub(crate) fn list_attempts(batch_key: u64) -> impl Iterator<Item = AttemptKey> {
+    cache::subdirectory_entries(format!("{CACHE_SUBDIR}/{batch_key:016x}"))
+        .filter_map(|path| AttemptKey::parse(path.file_name()?.to_str()?))
+}
+
+/// Returns the directories that hold an attempt's retained files.
+pub(crate) fn attempt_dirs(batch_key: u64, attempt: AttemptKey) -> impl Iterator<Item = PathBuf> {
+    let rel_dir = format!("{CACHE_SUBDIR}/{batch_key:016x}/{attempt}");
+    cache::existing_dirs().map(move |cache_dir| cache_dir.join(&rel_dir)).filter(|dir| dir.is_dir())
+}
+
+/// Deletes the files of batches that are older than [`MAX_AGE`].
+pub(crate) fn remove_expired() {
+    let is_expired =
+        |batch_dir: &PathBuf| fs::metadata(batch_dir).is_ok_and(|metadata| cache::age(&metadata) > MAX_AGE);
+    cache::subdirectory_entries(CACHE_SUBDIR).filter(is_expired).for_each(|batch_dir| cache::force_remove(&batch_dir));
+}
+
+impl RetainedFileStore {
+    pub(crate) fn new(batch_key: u64) -> Self {
+        Self { batch_key, usage: Mutex::default() }
+    }
+
+    /// Moves the changed files from the task directory `root` into the host cache. Returns `None` if there are no files
+    /// to retain.
+    pub(crate) fn retain(
+        &self,
+        attempt_key: AttemptKey,
+        root: &Path,
+        mut changes: Vec<FileChange>,
+        warn: impl FnOnce(String),
+    ) -> io::Result<Option<RetainedFiles>> {
+        changes.retain(|change| change.role != ChangeRole::Disposable);
+        if changes.iter().all(|change| change.is_dir) {
+            return Ok(None);
+        }
+        let accounted_bytes = |changes: &[FileChange]| {
+            changes.iter().map(|change| change.bytes.max(MIN_ACCOUNTED_BYTES)).sum::<u64>() + MIN_ACCOUNTED_BYTES
+        };
+        let batch_dir = {
+            let mut usage = lock(&self.usage);
+            let usage = match &mut *usage {
+                Some(usage) => usage,
+                empty_slot => empty_slot.insert(RetainedUsage::measure(
+                    cache::create_subdirectory(CACHE_SUBDIR)?,
+                    self.batch_key,
+                    MAX_RETAINED_BYTES,
+                )),
+            };
+            if let Some(cache_change) = changes.iter().find(|change| change.role == ChangeRole::Cache)
+                && !usage.has_space_for_caches(accounted_bytes(&changes))
+            {
+                let cache_path = as_path(&cache_change.path).display();
+                warn(format!(
+                    "no room to keep caches such as {cache_path}, so they are deleted; name results in them with -o"
+                ));
+                changes.retain(|change| change.role != ChangeRole::Cache);
+            }
+            usage.reserve(accounted_bytes(&changes))?;
+            usage.batch_dir.clone()
+        };
+        let files: Vec<&FileChange> = changes.iter().filter(|change| !change.is_dir).collect();
+        let largest = files.iter().rev().max_by_key(|change| (change.role == ChangeRole::Output, change.bytes));
+        let Some(largest) = largest else { return Ok(None) };
+        move_files(root, &batch_dir.join(attempt_key.to_string()), files.iter().map(|change| &change.path[..]))?;
+        Ok(Some(RetainedFiles {
+            task: attempt_key.task,
+            attempt: attempt_key.attempt,
+            files: files.len() as u64,
+            bytes: files.iter().map(|change| change.bytes).sum(),
+            largest_path: String::from_utf8_lossy(&largest.path).into_owned(),
+        }))
+    }
+}
+
+impl RetainedUsage {
+    fn measure(root: PathBuf, batch_key: u64, max_bytes: u64) -> Self {
+        let dir_bytes = |dir: &Path| {
+            let mut bytes = 0;
+            walk(dir, |_, metadata| bytes += metadata.len().max(MIN_ACCOUNTED_BYTES));
+            bytes
+        };
+        let mut other_batches: Vec<PathBuf> = cache::dir_entries(&root).collect();
+        let mut batch_dir = root;
+        batch_dir.push(format!("{batch_key:016x}"));
+        other_batches.retain(|dir| *dir != batch_dir);
+        titan_collections::sort_by_key(&mut other_batches, |dir| {
+            std::cmp::Reverse(fs::metadata(dir).and_then(|metadata| metadata.modified()).ok())
+        });
+        let other_batches =
+            other_batches.into_iter().map(|dir| (dir_bytes(&dir), dir)).map(|(bytes, dir)| (dir, bytes)).collect();
+        Self { batch_bytes: dir_bytes(&batch_dir), batch_dir, max_bytes, other_batches }
+    }
+
+    fn total_bytes(&self) -> u64 {
+        self.batch_bytes + self.other_batches.iter().map(|(_, bytes)| bytes).sum::<u64>()
+    }
+
+    /// Returns true if adding `bytes` would use at most half of the quota. Build caches are retained only under that
+    /// condition, so that they do not displace outputs.
+    fn has_space_for_caches(&self, bytes: u64) -> bool {
+        self.total_bytes() + bytes <= self.max_bytes / 2
+    }
+
+    /// Reserves `bytes` for the current batch, evicting the oldest other batches if needed. Never evicts files of the
+    /// current batch, because they were already reported to the user.
+    fn reserve(&mut self, bytes: u64) -> io::Result<()> {
+        if self.batch_bytes + bytes > self.max_bytes {
+            return Err(io::Error::other(format!("the batch's kept files would exceed {} GiB", self.max_bytes >> 30)));
+        }
+        self.batch_bytes += bytes;
+        while self.total_bytes() > self.max_bytes
+            && let Some((oldest, _)) = self.other_batches.pop()
+        {
+            cache::force_remove(&oldest);
+        }
+        Ok(())
+    }
+}
+
+/// Moves files and symlinks from `source_root` to the same relative paths below `dest_root`. Continues after an error,
+/// and returns the first one.
+pub(crate) fn move_files<'p>(
+    source_root: &Path,
+    dest_root: &Path,
+    rel_paths: impl Iterator<Item = &'p [u8]>,
+) -> io::Result<()> {
+    let mut last_parent = None;
+    let mut result = Ok(());
+    for rel_path in rel_paths {
+        let parent = parent_dirs(rel_path).next_back().unwrap_or_default();
+        if last_parent.replace(parent) != Some(parent) {
+            result = result.and(create_parents(source_root, dest_root, rel_path));
+        }
+        result = result.and(move_file(source_root, &dest_root.join(as_path(rel_path)), rel_path));
+    }
+    result
+}
+
+/// Creates the ancestors of `rel_path` below `dest_root`, with the modes that they have below `source_root`.
+fn create_parents(source_root: &Path, dest_root: &Path, rel_path: &[u8]) -> io::Result<()> {
+    fs::create_dir_all(dest_root)?;
+    parent_dirs(rel_path).map(as_path).try_for_each(|parent| {
+        let mode = source_root.join(parent).metadata()?.permissions().mode();
+        DirBuilder::new().recursive(true).mode(mode | 0o700).create(dest_root.join(parent))
+    })
+}
+
+fn move_file(root: &Path, dest: &Path, rel_path: &[u8]) -> io::Result<()> {
+    let source = root.join(as_path(rel_path));
+    let metadata = fs::symlink_metadata(&source)?;
+    if metadata.is_symlink() {
+        let target = fs::read_link(&source)?;
+        let Some(target) = relative_symlink_target(root, rel_path, &target) else {
+            // Downloads reject symlinks that point outside the directory, so save the target in a regular file instead.
+            return fs::write(dest.with_added_extension("symlink"), target.as_os_str().as_bytes());
+        };
+        let _ = fs::remove_file(dest);
+        return symlink(as_path(&target), dest);
+    }
+    let readable_permissions = Permissions::from_mode(metadata.permissions().mode() | 0o400);
+    if readable_permissions != metadata.permissions() {
+        fs::set_permissions(&source, readable_permissions.clone())?;
+    }
+    if !metadata.is_file() || fs::rename(&source, dest).is_ok() {
+        return Ok(());
+    }
+    let _ = fs::remove_file(dest);
+    let copy = || {
+        let mut dest_file = materialize::create_private_file(dest)?;
+        titan_platform::fs::copy(&mut File::open(&source)?, &mut dest_file)?;
+        dest_file.set_modified(metadata.modified()?)?;
+        dest_file.set_permissions(readable_permissions)
+    };
+    copy().inspect_err(|_| drop(fs::remove_file(dest)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reserve_evicts_older_batches_but_never_current_batch() {
+        let root = tempfile::tempdir().unwrap();
+        for (name, age_hours) in [("old", 2), ("new", 1)] {
+            fs::create_dir(root.path().join(name)).unwrap();
+            fs::write(root.path().join(name).join("file"), vec![0; 40_000]).unwrap();
+            let mtime = cache::wall_clock() - Duration::from_hours(age_hours);
+            File::open(root.path().join(name)).unwrap().set_modified(mtime).unwrap();
+        }
+        let batches_exist = || ["old", "new"].map(|name| root.path().join(name).exists());
+        let mut usage = RetainedUsage::measure(root.path().to_owned(), 1, 100_000);
+        assert!(!usage.has_space_for_caches(20_000));
+        usage.reserve(20_000).unwrap();
+        assert_eq!(batches_exist(), [true, true]);
+        usage.reserve(1).unwrap();
+        assert_eq!(batches_exist(), [false, true]);
+        assert!(usage.reserve(80_000).is_err());
+        assert_eq!(batches_exist(), [false, true]);
+    }
+}

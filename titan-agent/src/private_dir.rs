@@ -1,0 +1,66 @@
+//! Creates and validates directories that only the current user can access.
+//!
+//! An existing directory is reused only if no other user could have tampered with it.
+
+use std::fs::{self, DirBuilder, File, Metadata, OpenOptions};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::path::Path;
+
+/// Maximum number of attempts to create a directory that other processes keep removing.
+const MAX_ATTEMPTS: u32 = 10_000;
+
+/// Creates a private directory, or checks that the existing one is private.
+pub fn ensure(path: &Path) -> io::Result<()> {
+    with_private_dir(path, || Ok(()))
+}
+
+/// Opens or creates a private file in a private directory.
+///
+/// Other processes may remove the directory whenever it is empty, so it is recreated as needed.
+pub(crate) fn create_file(directory: &Path, file: &Path, options: &mut OpenOptions) -> io::Result<File> {
+    options.create(true).mode(0o600);
+    with_private_dir(directory, || options.open(file))
+}
+
+/// Ensures that the private directory exists and runs `action`. Retries if the directory is removed concurrently.
+fn with_private_dir<T>(path: &Path, action: impl Fn() -> io::Result<T>) -> io::Result<T> {
+    let add_path_context = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
+    let check_private = |metadata: Metadata| {
+        let message = || format!("{} is not a private directory owned by the current user", path.display());
+        if has_private_metadata(&metadata) { Ok(()) } else { Err(io::Error::other(message())) }
+    };
+    for _ in 0..MAX_ATTEMPTS {
+        let created = match DirBuilder::new().mode(0o700).create(path) {
+            Ok(()) => Ok(()),
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+                fs::symlink_metadata(path).and_then(check_private)
+            }
+            Err(error) => return Err(add_path_context(error)),
+        };
+        match created.and_then(|()| action()) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            result => return result,
+        }
+    }
+    Err(add_path_context(io::Error::other("another process keeps removing the directory")))
+}
+
+/// Returns true if only root and the current user can replace one of this user's directories inside `parent`.
+pub(crate) fn is_safe_parent(parent: &Path) -> bool {
+    const STICKY: u32 = 0o1000;
+    let uid = rustix::process::geteuid().as_raw();
+    fs::metadata(parent).is_ok_and(|metadata| {
+        let has_trusted_owner = metadata.uid() == 0 || metadata.uid() == uid;
+        metadata.is_dir() && has_trusted_owner && (metadata.mode() & 0o022 == 0 || metadata.mode() & STICKY != 0)
+    })
+}
+
+/// Returns true if `path` is a directory (not a symlink) that the current user owns and no one else can access.
+pub(crate) fn is_private(path: &Path) -> bool {
+    fs::symlink_metadata(path).is_ok_and(|metadata| has_private_metadata(&metadata))
+}
+
+fn has_private_metadata(metadata: &Metadata) -> bool {
+    metadata.is_dir() && metadata.uid() == rustix::process::geteuid().as_raw() && metadata.mode() & 0o077 == 0
+}

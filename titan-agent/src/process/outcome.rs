@@ -1,0 +1,139 @@
+//! Determines an attempt's outcome from its exit status and termination reason.
+
+use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
+use std::time::Duration;
+
+use titan_platform::spawn::ExitInfo;
+use titan_proto::command::ProcessExit;
+use titan_proto::message::{AttemptOutcome, FailureCause, ResultSummary};
+
+use super::attempt::CommandAttempt;
+use super::checkpoint::CheckpointSummary;
+use super::service::ServiceReplica;
+use super::{resources, spawn};
+use crate::core::AttemptCompletion;
+use crate::executor::timeout_message;
+
+/// A reason for an attempt's termination that takes precedence over its exit status.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum TerminationReason {
+    /// The attempt was cancelled.
+    Stopped,
+    /// The service is no longer needed.
+    Retired,
+    /// The replica failed a health check.
+    Unhealthy { message: String },
+    /// The task exceeded its timeout.
+    TimedOut,
+    /// The host's allocation is about to expire, and the task has a checkpoint to resume from.
+    Preempted,
+    /// The task exceeded its memory limit. If a cgroup enforced the limit, the actual usage is unknown and `used_bytes`
+    /// equals the limit.
+    MemoryLimitExceeded { used_bytes: u64 },
+    /// The OOM killer killed the task because the host ran out of memory.
+    HostOutOfMemory,
+    /// Output that was spilled to disk could not be read back.
+    OutputLost,
+    /// The task's stdin was incomplete, or a declared output could not be collected.
+    IoFailed { message: String },
+}
+
+/// Measurements from running an attempt's process.
+pub(super) struct CommandRunSummary {
+    pub(super) wall_time: Duration,
+    pub(super) checkpoint: CheckpointSummary,
+    /// `None` if waiting for the process failed.
+    pub(super) exit_info: Option<ExitInfo>,
+}
+
+pub(super) fn determine_outcome(
+    attempt: &CommandAttempt,
+    working_dir: Option<&Path>,
+    termination: Option<&TerminationReason>,
+    run_summary: &CommandRunSummary,
+) -> AttemptCompletion {
+    let CommandRunSummary { wall_time, checkpoint, ref exit_info } = *run_summary;
+    let (bytes, crc) = attempt.sink.length_and_crc();
+    let compute_us = saturating_micros(wall_time);
+    let summary = ResultSummary { bytes, crc, compute_us };
+    let process_exit = exit_info.as_ref().map(|exit_info| ProcessExit {
+        exit_code: exit_info.status.code(),
+        signal: exit_info.status.signal(),
+        wall_us: compute_us,
+        cpu_us: saturating_micros(exit_info.cpu_time),
+        max_rss_bytes: exit_info.max_rss_bytes,
+    });
+    let task_failure =
+        |reason: String| AttemptOutcome::Failed { reason, cause: FailureCause::Task, result: Some(summary) };
+    let outcome = match termination {
+        Some(TerminationReason::Stopped) => AttemptOutcome::Cancelled,
+        Some(TerminationReason::Retired) => AttemptOutcome::Completed(summary),
+        Some(TerminationReason::Unhealthy { message }) => {
+            task_failure(format!("{message}{}", log_tail_suffix(attempt)))
+        }
+        Some(TerminationReason::HostOutOfMemory) => AttemptOutcome::host_degraded(format!(
+            "killed by the OOM killer: {} ran out of memory (use --memory to reserve memory per task)",
+            attempt.host.name
+        )),
+        Some(TerminationReason::OutputLost) => AttemptOutcome::host_degraded(format!(
+            "the task's stdout or stderr was lost because of a disk error on {}",
+            attempt.host.name
+        )),
+        Some(TerminationReason::IoFailed { message }) => task_failure(message.clone()),
+        Some(TerminationReason::TimedOut) => task_failure(timeout_message(attempt.job.spec.timeout_ms)),
+        // Fail a task that ran for more than half of the allocation without updating its checkpoint. Requeuing it would
+        // only get it preempted again.
+        Some(TerminationReason::Preempted)
+            if !checkpoint.has_changed
+                && attempt.host.allocation.is_some_and(|(_, duration)| wall_time > duration / 2) =>
+        {
+            task_failure("reached the allocation's time limit without updating its checkpoint".to_owned())
+        }
+        Some(TerminationReason::Preempted) => {
+            AttemptOutcome::Failed { reason: String::new(), cause: FailureCause::Preempted, result: None }
+        }
+        Some(TerminationReason::MemoryLimitExceeded { used_bytes }) => {
+            let limit_bytes = attempt.job.spec.memory_bytes;
+            let usage = if *used_bytes > limit_bytes { resources::format_bytes(*used_bytes) } else { "all".to_owned() };
+            task_failure(format!(
+                "killed: memory limit exceeded (used {usage} of {})",
+                resources::format_bytes(limit_bytes)
+            ))
+        }
+        None => match process_exit {
+            Some(ProcessExit { exit_code: Some(0), .. }) if attempt.replica.is_none() => {
+                AttemptOutcome::Completed(summary)
+            }
+            Some(ProcessExit { exit_code: Some(code), .. }) => {
+                let diagnosis = spawn::diagnose_exit_code(attempt, working_dir.unwrap_or(Path::new("")), code);
+                task_failure(format!(
+                    "exit {code}{}",
+                    diagnosis.map_or_else(|| log_tail_suffix(attempt), |diagnosis| format!(": {diagnosis}"))
+                ))
+            }
+            Some(ProcessExit { signal: Some(signal), .. }) => {
+                task_failure(format!("killed by signal {}{}", format_signal(signal), log_tail_suffix(attempt)))
+            }
+            _ => task_failure("the exit status is unknown".to_owned()),
+        },
+    };
+    // Count the checkpoint bytes too. The outcome must reach the manager after the checkpoint, or the next attempt
+    // would start without the checkpoint.
+    AttemptCompletion::CommandFinished { outcome, process: process_exit, streamed_bytes: bytes + checkpoint.sent_bytes }
+}
+
+/// Returns a replica's last log lines as a suffix for an error message, or an empty string for other attempts.
+fn log_tail_suffix(attempt: &CommandAttempt) -> String {
+    attempt.replica.as_ref().map(ServiceReplica::log_tail_suffix).unwrap_or_default()
+}
+
+fn saturating_micros(duration: Duration) -> u64 {
+    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
+}
+
+/// Formats a signal, such as `9 (SIGKILL)`.
+fn format_signal(signal: i32) -> String {
+    let name = signal_hook::low_level::signal_name(signal);
+    name.map_or_else(|| signal.to_string(), |name| format!("{signal} ({name})"))
+}

@@ -1,0 +1,131 @@
+//! Sends the output files of a successful task. They follow the task's stdout and stderr in the same stream.
+
+use std::io;
+
+use titan_collections::{SortedMap, SortedSet};
+use titan_proto::files::{
+    CACHE_REQUEST_PATH, ContentSource, FileEntry, FileEntryKind, OutputPattern, is_in_git_dir, parent_dirs,
+};
+
+use super::attempt::CommandAttempt;
+use super::task_dir::TaskDirectory;
+use crate::files::changes::{ChangeRole, is_disposable};
+use crate::files::collect::{self, OutputError, OutputPaths};
+use crate::files::materialize::as_path;
+use crate::files::workspace::TaskWorkspace;
+use crate::files::{archive, build_caches};
+
+/// The reason that a task's outputs were not sent.
+pub(super) enum SendOutputsError {
+    /// An output is missing or unreadable.
+    Failed(OutputError),
+    /// The attempt was stopped.
+    Stopped,
+}
+
+/// Collects the task's output files and writes them to the attempt's sink. Polls `is_stopped` while blocked by
+/// backpressure.
+pub(super) fn send(
+    attempt: &mut CommandAttempt,
+    task_dir: &mut TaskDirectory,
+    is_stopped: impl Fn() -> bool,
+) -> Result<(), SendOutputsError> {
+    let outputs = &attempt.command.outputs;
+    let is_synced = attempt.job.spec.project.is_some();
+    if outputs.is_empty() {
+        return Ok(());
+    }
+    let (workspace, changes) = task_dir.scan_changes();
+    let sends_all_changes = is_synced && *outputs == [OutputPattern::everything()];
+    let OutputPaths { paths: output_paths, skipped } = if sends_all_changes {
+        let result_changes = changes.written.iter().filter(|change| change.role == ChangeRole::Output);
+        OutputPaths::partition(&workspace.path, result_changes.map(|change| change.path.clone()).collect())
+    } else {
+        collect::find_outputs(&workspace.path, outputs).map_err(SendOutputsError::Failed)?
+    };
+    skipped.into_iter().for_each(|warning| attempt.warn(warning.to_string()));
+    let selected_caches = match attempt.inputs.task_inputs.iter().any(|input| input.path == CACHE_REQUEST_PATH) {
+        true => build_caches::select_sendable(&workspace.path, changes, &attempt.host.sent_cache_bytes, |message| {
+            attempt.warn(message);
+        }),
+        false => SortedMap::new(),
+    };
+
+    let mut restricted_parents = find_restricted_parents(attempt, workspace, output_paths.iter());
+    let mut was_stopped = false;
+    let mut sent_paths = SortedSet::new();
+    let mut write_record = |channel, bytes: &[u8]| {
+        attempt.sink.write_record_blocking(channel, bytes, &is_stopped).inspect_err(|_| was_stopped = true)
+    };
+    let is_output = |relative_path: &[u8]| match sends_all_changes {
+        true => changes.cache_roots.root_of(relative_path).is_none(),
+        false => !is_in_git_dir(relative_path) && outputs.iter().any(|output| output.covers(relative_path)),
+    };
+    let includes_disposable = outputs.iter().any(|output| is_disposable(&output.text));
+    let mut pack_outputs = || -> io::Result<()> {
+        let is_restricted =
+            |input: &FileEntry| input.kind == FileEntryKind::Directory && restricted_parents.contains(&input.path[..]);
+        for input in changes.invalidated_inputs.iter().filter(|input| is_output(&input.path) || is_restricted(input)) {
+            archive::pack_annotation(&input.clone().into_removal(), &mut write_record)?;
+        }
+        for relative_path in &output_paths {
+            let change = changes.get(relative_path).or_else(|| changes.get(&workspace.resolve(relative_path)));
+            let is_from_cache = change.is_none() && workspace.is_from_inherited_cache(relative_path);
+            let is_new = change.is_some() || is_from_cache;
+            if !is_synced
+                || is_from_cache
+                || change.is_some_and(|change| includes_disposable || change.role != ChangeRole::Disposable)
+            {
+                let content = if is_new { ContentSource::Inline } else { ContentSource::InlineUnchanged };
+                // An unchanged symlink is encoded as a removal followed by the same symlink.
+                if let Some(link) = workspace.symlink_input(relative_path).filter(|_| !is_new) {
+                    archive::pack_annotation(&link.clone().into_removal(), &mut write_record)?;
+                }
+                for parent in parent_dirs(relative_path).filter(|parent| restricted_parents.remove(parent)) {
+                    archive::pack_entry(
+                        &workspace.path,
+                        parent,
+                        ContentSource::Inline,
+                        workspace.input(parent),
+                        &mut write_record,
+                    )?;
+                }
+                let original_input =
+                    workspace.input(relative_path).filter(|_| is_new || !workspace.is_implied_dir(relative_path));
+                archive::pack_entry(&workspace.path, relative_path, content, original_input, &mut write_record)?;
+                sent_paths.insert(change.map_or(relative_path, |change| &change.path).clone());
+            }
+        }
+        selected_caches.iter().try_for_each(|(cache, changes)| changes.pack(&workspace.path, cache, &mut write_record))
+    };
+    pack_outputs().map_err(|error| {
+        if was_stopped { SendOutputsError::Stopped } else { SendOutputsError::Failed(error.into()) }
+    })?;
+    task_dir.sent_paths = sent_paths;
+    Ok(())
+}
+
+/// Returns the ancestor directories of `output_paths` that are not declared outputs and from which the task removed
+/// permissions.
+///
+/// Warns if the task added permissions to such a directory, because hosts are only allowed to remove them.
+fn find_restricted_parents<'p>(
+    attempt: &CommandAttempt,
+    workspace: &TaskWorkspace,
+    output_paths: impl Iterator<Item = &'p Vec<u8>>,
+) -> SortedSet<&'p [u8]> {
+    let mut directories = SortedSet::new();
+    directories.extend(output_paths.flat_map(|relative_path| parent_dirs(relative_path)));
+    directories.retain(|directory| !attempt.command.outputs.iter().any(|output| output.covers(directory)));
+    directories.retain(|directory| {
+        let (removed_bits, added_bits) = workspace.changed_permissions(directory);
+        if added_bits != 0 {
+            attempt.warn(format!(
+                "the permissions that a task added to directory {} are not applied, because it is not a declared output",
+                as_path(directory).display()
+            ));
+        }
+        removed_bits != 0
+    });
+    directories
+}

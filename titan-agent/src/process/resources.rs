@@ -1,0 +1,168 @@
+//! Allocates the resources that a task requests in addition to its slot: cores, GPUs, custom resources and memory.
+
+use std::sync::{Arc, Mutex, OnceLock};
+
+use titan_collections::{SortedMap, SortedSet};
+use titan_platform::cgroup::{DelegatedCgroup, TaskCgroup};
+use titan_platform::cores::CoreReservation;
+use titan_platform::sync::lock;
+use titan_proto::command::{CommandJob, GPU_RESOURCE, THOUSANDTHS_PER_GPU};
+use titan_proto::id::AttemptId;
+use titan_proto::message::AttemptOutcome;
+
+use super::environment::{TaskEnvironment, to_env_name};
+use super::oom::OomDetector;
+use crate::gpu::{GpuAllocator, GpuAssignment, GpuRequest};
+use crate::scratch::ScratchRoot;
+
+/// Tracks which of the host's resources are in use.
+#[derive(Debug, Default)]
+pub(crate) struct ResourceAllocator {
+    /// The indices in use for each custom resource, keyed by resource name.
+    allocated_indices: Mutex<SortedMap<String, SortedSet<u32>>>,
+    /// The parent of all task cgroups. Initialized by the first task that has a memory limit.
+    cgroups: OnceLock<Option<DelegatedCgroup>>,
+    pub(super) oom_detector: OomDetector,
+    pub(crate) gpus: Arc<GpuAllocator>,
+}
+
+/// The resources granted to one attempt. They are released on drop.
+#[derive(Debug)]
+pub(super) struct ResourceGrant {
+    allocator: Arc<ResourceAllocator>,
+    requested_cpus: u32,
+    cores: CoreReservation,
+    custom_resources: Vec<(String, Vec<u32>)>,
+    gpus: Option<GpuAssignment>,
+}
+
+impl ResourceAllocator {
+    /// May block until a GPU is free. The manager only counts GPUs, whereas the attempt's environment determines which
+    /// ones the attempt may use.
+    pub(super) fn acquire(
+        self: &Arc<Self>,
+        job: &CommandJob,
+        host: &str,
+        environment: &TaskEnvironment,
+        is_stopped: impl Fn() -> bool,
+    ) -> Result<ResourceGrant, AttemptOutcome> {
+        let gpu_count = job.resources.iter().find(|(name, _)| name == GPU_RESOURCE).map_or(0, |(_, count)| *count);
+        let gpu_request = GpuRequest {
+            thousandths: job.gpu_thousandths.max(gpu_count.saturating_mul(THOUSANDTHS_PER_GPU)),
+            skip_occupied: job.gpu_thousandths > 0,
+        };
+        let get_env = |name: &str| environment.get(name).map(|value| value.to_string_lossy().into_owned());
+        let gpus = (gpu_request.thousandths > 0)
+            .then(|| self.gpus.assign(gpu_request, &get_env, host, is_stopped))
+            .transpose()?;
+        let mut grant = self.acquire_non_gpu_resources(job);
+        grant.gpus = gpus;
+        Ok(grant)
+    }
+
+    /// Reserves cores, and the lowest free indices of each custom resource. The manager has already checked that enough
+    /// are free.
+    fn acquire_non_gpu_resources(self: &Arc<Self>, job: &CommandJob) -> ResourceGrant {
+        let mut allocated_indices = lock(&self.allocated_indices);
+        let mut custom_resources = Vec::new();
+        for (name, count) in &job.resources {
+            let used_indices = allocated_indices.entry(name.clone()).or_default();
+            let indices: Vec<u32> = (0..).filter(|index| !used_indices.contains(index)).take(*count as usize).collect();
+            used_indices.extend(&indices);
+            custom_resources.push((name.clone(), indices));
+        }
+        drop(allocated_indices);
+        ResourceGrant {
+            allocator: Arc::clone(self),
+            requested_cpus: job.cpus,
+            cores: CoreReservation::reserve(job.cpus as usize),
+            custom_resources,
+            gpus: None,
+        }
+    }
+
+    /// Creates a cgroup that limits the attempt's memory. Returns `None` if `max_bytes` is 0 or cgroups are
+    /// unavailable.
+    pub(super) fn create_memory_cgroup(
+        &self,
+        attempt: AttemptId,
+        max_bytes: u64,
+        scratch: &ScratchRoot,
+    ) -> Option<TaskCgroup> {
+        let cgroups = (max_bytes > 0).then(|| self.cgroups.get_or_init(|| DelegatedCgroup::acquire(&scratch.id)))?;
+        cgroups.as_ref()?.create_task_cgroup(&attempt.to_string(), max_bytes).ok()
+    }
+}
+
+impl ResourceGrant {
+    /// Sets the environment variables that describe the granted resources to the task.
+    pub(super) fn set_env_vars(&self, environment: &mut TaskEnvironment) {
+        if self.requested_cpus > 0 && environment.get("OMP_NUM_THREADS").is_none() {
+            environment.set("OMP_NUM_THREADS", self.requested_cpus.to_string());
+        }
+        for (name, indices) in &self.custom_resources {
+            let index_list = indices.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
+            environment.set(format!("TITAN_RESOURCE_{}", to_env_name(name)), index_list);
+        }
+        for (name, value) in self.gpus.iter().flat_map(|gpus| &gpus.env_vars) {
+            environment.set(name, value);
+        }
+    }
+
+    /// Pins the current thread, and the processes that it spawns, to the reserved cores.
+    pub(super) fn pin_current_thread(&self) {
+        self.cores.pin_current_thread();
+    }
+}
+
+impl Drop for ResourceGrant {
+    fn drop(&mut self) {
+        let mut allocated_indices = lock(&self.allocator.allocated_indices);
+        for (name, indices) in &self.custom_resources {
+            if let Some(used_indices) = allocated_indices.get_mut(name) {
+                used_indices.retain(|index| !indices.contains(index));
+            }
+        }
+    }
+}
+
+/// Formats a size, such as `3.1 GiB`.
+pub(super) fn format_bytes(bytes: u64) -> String {
+    let units = [(1 << 40, "TiB"), (1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")];
+    let Some((unit_bytes, unit_name)) = units.into_iter().find(|(unit_bytes, _)| bytes >= *unit_bytes) else {
+        return format!("{bytes} B");
+    };
+    let tenths = (u128::from(bytes) * 10 + u128::from(unit_bytes) / 2) / u128::from(unit_bytes);
+    match tenths % 10 {
+        0 => format!("{} {unit_name}", tenths / 10),
+        decimal_digit => format!("{}.{decimal_digit} {unit_name}", tenths / 10),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ffi::OsStr;
+
+    use super::*;
+
+    #[test]
+    fn format_bytes_uses_at_most_one_decimal() {
+        assert_eq!(format_bytes(3 << 30), "3 GiB");
+        assert_eq!(format_bytes((31 << 30) / 10), "3.1 GiB");
+        assert_eq!(format_bytes(1_000), "1000 B");
+    }
+
+    #[test]
+    fn custom_resources_are_exclusive_until_released() {
+        let allocator = Arc::new(ResourceAllocator::default());
+        let job = CommandJob { resources: vec![("gpu".to_owned(), 2)], ..CommandJob::default() };
+        let first = allocator.acquire_non_gpu_resources(&job);
+        let second = allocator.acquire_non_gpu_resources(&job);
+        assert_eq!((&first.custom_resources[0].1, &second.custom_resources[0].1), (&vec![0, 1], &vec![2, 3]));
+        drop(first);
+        assert_eq!(allocator.acquire_non_gpu_resources(&job).custom_resources[0].1, [0, 1]);
+        let mut environment = TaskEnvironment::default();
+        second.set_env_vars(&mut environment);
+        assert_eq!(environment.get("TITAN_RESOURCE_GPU"), Some(OsStr::new("2,3")));
+    }
+}

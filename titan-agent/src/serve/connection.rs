@@ -1,0 +1,168 @@
+//! The agent's side of a connection to a manager.
+//!
+//! Each connection has a reader thread and a writer thread. Both peers start by sending a hello.
+
+use std::io::{self, Read, Write};
+use std::net::Shutdown;
+use std::os::unix::net::UnixStream;
+use std::sync::mpsc::{self, Receiver, SyncSender};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use titan_proto::frame::FrameDecoder;
+
+use super::error::ServeError;
+
+const READ_BUFFER_BYTES: usize = 64 << 10;
+/// How long the manager has to send its hello after the agent has sent its own.
+pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum time to keep reading after a write has failed.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Distinguishes the successive connections of an agent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct ManagerConnectionId(pub(super) u64);
+
+/// An event from a connection's reader or writer thread.
+#[derive(Debug)]
+pub(super) enum ManagerConnectionEvent {
+    Received(Vec<u8>),
+    WriteFinished,
+    /// The input reached EOF, or a read or write failed.
+    Closed,
+}
+
+/// The input and output streams of a connection.
+pub(super) struct ConnectionStreams {
+    pub(super) input: Box<dyn Read + Send>,
+    pub(super) output: Box<dyn Write + Send>,
+    /// The socket to the bridge that passed the streams, or `None` if they are the agent's own stdin and stdout.
+    pub(super) bridge: Option<UnixStream>,
+}
+
+/// An open connection to a manager.
+#[derive(Debug)]
+pub(super) struct ManagerConnection {
+    pub(super) id: ManagerConnectionId,
+    pub(super) phase: ConnectionPhase,
+    /// Whether a write is in progress.
+    pub(super) is_writing: bool,
+    write_tx: SyncSender<Vec<u8>>,
+    /// The socket to the bridge. Shutting it down terminates the bridge and both I/O threads.
+    bridge: Option<UnixStream>,
+}
+
+/// The phase of a connection.
+#[derive(Debug)]
+pub(super) enum ConnectionPhase {
+    /// Waiting for the manager's hello. `buffer` holds the bytes received so far.
+    Handshaking { buffer: Vec<u8>, deadline: Instant },
+    /// The handshake is complete, and the peers exchange frames.
+    Established(FrameDecoder),
+}
+
+impl ManagerConnection {
+    /// Spawns the I/O threads for `streams`, and sends the agent's `hello`.
+    ///
+    /// The threads report events through `notify`, and exit if it returns false.
+    pub(super) fn open(
+        id: ManagerConnectionId,
+        streams: ConnectionStreams,
+        hello: Vec<u8>,
+        notify: impl Fn(ManagerConnectionEvent) -> bool + Send + Clone + 'static,
+    ) -> Result<Self, ServeError> {
+        let ConnectionStreams { input, output, bridge } = streams;
+        let (write_tx, write_rx) = mpsc::sync_channel::<Vec<u8>>(1);
+        let reader_notify = notify.clone();
+        spawn_thread("reader", move || read_loop(input, reader_notify))?;
+        spawn_thread("writer", move || write_loop(output, &write_rx, notify))?;
+        let is_writing = write_tx.send(hello).is_ok();
+        let phase = ConnectionPhase::Handshaking { buffer: Vec::new(), deadline: Instant::now() + HANDSHAKE_TIMEOUT };
+        Ok(Self { id, phase, is_writing, write_tx, bridge })
+    }
+
+    /// Passes bytes to the writer thread. The caller must ensure that no other write is in progress.
+    pub(super) fn write(&mut self, bytes: Vec<u8>) {
+        self.is_writing = self.write_tx.send(bytes).is_ok();
+    }
+}
+
+impl Drop for ManagerConnection {
+    fn drop(&mut self) {
+        if let Some(bridge) = &self.bridge {
+            let _ = bridge.shutdown(Shutdown::Both);
+        }
+    }
+}
+
+pub(super) fn spawn_thread(name: &str, body: impl FnOnce() + Send + 'static) -> Result<(), ServeError> {
+    let spawned = thread::Builder::new().name(name.to_owned()).spawn(body);
+    spawned.map(drop).map_err(ServeError::Thread)
+}
+
+fn read_loop(mut input: impl Read, notify: impl Fn(ManagerConnectionEvent) -> bool) {
+    let mut buffer = vec![0; READ_BUFFER_BYTES];
+    loop {
+        let event = match input.read(&mut buffer) {
+            Ok(0) => ManagerConnectionEvent::Closed,
+            Ok(length) => ManagerConnectionEvent::Received(buffer[..length].to_vec()),
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+            Err(_) => ManagerConnectionEvent::Closed,
+        };
+        let is_closed = matches!(event, ManagerConnectionEvent::Closed);
+        if !notify(event) || is_closed {
+            return;
+        }
+    }
+}
+
+fn write_loop(mut output: impl Write, write_rx: &Receiver<Vec<u8>>, notify: impl Fn(ManagerConnectionEvent) -> bool) {
+    while let Ok(bytes) = write_rx.recv() {
+        if output.write_all(&bytes).and_then(|()| output.flush()).is_err() {
+            drop(output);
+            // The manager's goodbye may still be unread, so give the reader time to drain the input. The wait is cut
+            // short if the connection is dropped.
+            let _ = write_rx.recv_timeout(DRAIN_TIMEOUT);
+            notify(ManagerConnectionEvent::Closed);
+            return;
+        }
+        if !notify(ManagerConnectionEvent::WriteFinished) {
+            return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A peer that does not read, and sends its goodbye only once the agent has stopped writing.
+    struct ClosedPeer(io::PipeWriter);
+
+    impl Write for ClosedPeer {
+        fn write(&mut self, _: &[u8]) -> io::Result<usize> {
+            Err(io::ErrorKind::BrokenPipe.into())
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    impl Drop for ClosedPeer {
+        fn drop(&mut self) {
+            self.0.write_all(b"goodbye").unwrap();
+        }
+    }
+
+    #[test]
+    fn input_is_drained_after_write_failure() {
+        let (input, peer) = io::pipe().unwrap();
+        let (sender, events) = mpsc::channel();
+        let notify = move |event| sender.send(event).is_ok();
+        let streams = ConnectionStreams { input: Box::new(input), output: Box::new(ClosedPeer(peer)), bridge: None };
+        let _connection = ManagerConnection::open(ManagerConnectionId(1), streams, b"hello".to_vec(), notify).unwrap();
+        assert!(matches!(events.recv(), Ok(ManagerConnectionEvent::Received(bytes)) if bytes == b"goodbye"));
+        assert!(matches!(events.recv(), Ok(ManagerConnectionEvent::Closed)));
+    }
+}

@@ -1,0 +1,136 @@
+//! Moves frames between the session and the current connection.
+
+use titan_proto::codec;
+use titan_proto::frame::WireItem;
+use titan_proto::session::IncomingPayload;
+use titan_proto::time::Timestamp;
+
+use super::executors::COMMAND_BATCHING_DELAY;
+use super::{AgentServer, ServerEvent};
+use crate::core::{AgentEvent, AgentExitReason};
+use crate::files::FetchCommand;
+use crate::serve::connection::{
+    ConnectionPhase, ConnectionStreams, ManagerConnection, ManagerConnectionEvent, ManagerConnectionId,
+};
+use crate::serve::error::ServeError;
+
+/// Writes are not delayed once this much output is unacknowledged.
+const MAX_BATCHED_BYTES: u64 = 16 << 10;
+
+impl AgentServer {
+    /// Opens a connection, replacing the current one.
+    ///
+    /// Any further input from the old connection is ignored. The agent's hello reports the last frame received, so that
+    /// the manager can resend the rest.
+    pub(super) fn open_connection(&mut self, streams: ConnectionStreams) -> Result<(), ServeError> {
+        let id = ManagerConnectionId(self.next_connection_id);
+        self.next_connection_id += 1;
+        let sender = self.event_sender.clone();
+        let notify = move |event| sender.send(ServerEvent::Connection(id, event));
+        self.connection = Some(ManagerConnection::open(id, streams, self.build_hello().encode(), notify)?);
+        Ok(())
+    }
+
+    pub(super) fn on_connection_event(
+        &mut self,
+        id: ManagerConnectionId,
+        event: ManagerConnectionEvent,
+    ) -> Result<(), ServeError> {
+        // Ignore events from a connection that has been replaced.
+        let Some(connection) = self.connection.as_mut().filter(|connection| connection.id == id) else { return Ok(()) };
+        match event {
+            ManagerConnectionEvent::Received(received) => match &mut connection.phase {
+                ConnectionPhase::Handshaking { buffer, .. } => {
+                    buffer.extend(received);
+                    self.process_hello()
+                }
+                ConnectionPhase::Established(decoder) => {
+                    decoder.push(&received);
+                    self.process_frames()
+                }
+            },
+            ManagerConnectionEvent::WriteFinished => {
+                connection.is_writing = false;
+                self.start_queue.on_write_finished();
+                Ok(())
+            }
+            ManagerConnectionEvent::Closed => self.close_connection(),
+        }
+    }
+
+    /// Closes the connection. The agent exits unless it has a session that a new connection could resume.
+    fn close_connection(&mut self) -> Result<(), ServeError> {
+        self.connection = None;
+        if !self.accepts_reconnects || self.manager_session.is_none() {
+            self.exit_reason = Some(AgentExitReason::ConnectionClosed);
+            return Ok(());
+        }
+        self.drive_agent(AgentEvent::ConnectionClosed)
+    }
+
+    /// Decodes and handles all complete frames that have been received.
+    pub(super) fn process_frames(&mut self) -> Result<(), ServeError> {
+        while let Some(ManagerConnection { phase: ConnectionPhase::Established(decoder), .. }) = &mut self.connection {
+            let event = match decoder.next_frame() {
+                Ok(None) => break,
+                // Close a corrupted connection instead of exiting, since the manager can reconnect.
+                Err(_) if self.accepts_reconnects => return self.close_connection(),
+                Err(error) => return Err(error.into()),
+                Ok(Some(WireItem::Goodbye)) => AgentEvent::Goodbye,
+                Ok(Some(WireItem::Frame(frame))) => match self.session.on_frame(self.now(), frame)? {
+                    IncomingPayload::Control(bytes) => AgentEvent::Message(codec::decode(&bytes)?),
+                    IncomingPayload::Bulk { stream, data } => {
+                        self.send_to_fetcher(FetchCommand::ChunkData { stream, data });
+                        continue;
+                    }
+                    IncomingPayload::Heartbeat => continue,
+                },
+            };
+            self.drive_agent(event)?;
+        }
+        if let Some(sent_at) = self.session.last_acked_send_time().filter(|sent_at| *sent_at > self.agent.lease().0) {
+            self.drive_agent(AgentEvent::LeaseRenewed { at: sent_at })?;
+        }
+        // Report a changed lease duration immediately. A mere renewal can wait for the next tick.
+        if self.agent.lease().1 != self.reported_lease.1 {
+            self.report_lease();
+        }
+        self.update_start_deadline();
+        Ok(())
+    }
+
+    /// Writes the session's pending frames, and returns the time at which to call this again.
+    ///
+    /// Returns `None` if there is no established connection or a write is in progress. In that case, nothing can be
+    /// sent until the next connection event, not even a heartbeat.
+    pub(super) fn transmit(&mut self) -> Option<Timestamp> {
+        let unadopted_bytes: usize = self.unadopted_output.values().map(Vec::len).sum();
+        self.output_budget.set_unacked_bytes(self.session.unacked_bulk_bytes() + unadopted_bytes as u64);
+        if !matches!(
+            &self.connection,
+            Some(ManagerConnection { phase: ConnectionPhase::Established(_), is_writing: false, .. })
+        ) {
+            return None;
+        }
+        let now = self.now();
+        if now < self.delay_writes_until && self.can_delay_writes() {
+            return Some(self.delay_writes_until);
+        }
+        let bytes = self.session.poll_transmit(now);
+        let (Some(bytes), Some(connection)) = (bytes, &mut self.connection) else {
+            return Some(self.session.next_deadline());
+        };
+        connection.write(bytes);
+        if self.session.is_control_flushed() {
+            self.start_queue.on_write_started();
+        }
+        self.delay_writes_until = now + COMMAND_BATCHING_DELAY;
+        None
+    }
+
+    /// Returns true if outgoing messages can be delayed without leaving a slot idle.
+    fn can_delay_writes(&self) -> bool {
+        let has_little_output = self.session.unacked_bulk_bytes() < MAX_BATCHED_BYTES;
+        !self.start_queue.has_unannounced() && self.agent.has_deep_queue() && has_little_output
+    }
+}

@@ -1,0 +1,223 @@
+//! Prints the messages at the end of a run: the summary, warnings and suggested next steps.
+
+use std::collections::HashSet;
+use std::io;
+
+use titan_config::cluster::Host;
+use titan_config::templates::shell;
+use titan_config::text::{pluralize, printable};
+use titan_engine::driver::RunReport;
+use titan_engine::outcome::BatchOutcome;
+use titan_engine::summary::RunSummary;
+use titan_engine::tally::HostTally;
+use titan_spec::batch::BatchKind;
+use titan_store::saved_pipe::{IncompleteInputNotice, SavedPipe};
+
+use super::{TerminalPresenter, missing_file_hint};
+use crate::background;
+use crate::progress::summary::SummaryFormatter;
+
+pub(super) struct FinalReport<'a> {
+    pub(super) presenter: &'a TerminalPresenter<'a>,
+    pub(super) summary: &'a RunSummary<'a>,
+    pub(super) run_report: &'a RunReport,
+    /// `false` if the batch can be resumed.
+    pub(super) is_final: bool,
+}
+
+impl FinalReport<'_> {
+    pub(super) fn show(&self) {
+        let TerminalPresenter { batch, progress, .. } = self.presenter;
+        self.show_outcome();
+        if let Some(reason) = self.run_report.feed_error.as_ref().filter(|_| self.run_report.shutdown_reason.is_none())
+        {
+            self.explain_unread_values(reason);
+        }
+        if !self.run_report.unreleased_allocations.is_empty() {
+            progress.print_always(&format!(
+                "titan: warning: cannot confirm that these jobs or pods were cancelled: {}\n  \
+                 they exit when the lease expires; to cancel them and the batch sooner, run: {}",
+                self.run_report.unreleased_allocations.join(", "),
+                self.presenter.format_command("cancel")
+            ));
+        }
+        if let Some(delivery) = &self.summary.delivery {
+            for conflict in delivery.files.conflict_messages(&batch.kind, &|task| progress.monitor.names.label(task)) {
+                progress.print_always(&format!("titan: {conflict}"));
+            }
+            for warning in delivery.files.warnings(&self.presenter.format_command("fetch")) {
+                progress.print_info(&format!("titan: {warning}"));
+            }
+        }
+        progress.finish();
+    }
+
+    fn show_outcome(&self) {
+        let TerminalPresenter { batch, progress, mode, .. } = self.presenter;
+        let has_no_tasks = self
+            .summary
+            .completion
+            .is_some_and(|completion| completion.completed + completion.failed + completion.cancelled == 0);
+        let summary_text = || SummaryFormatter { summary: self.summary, progress, kind: &batch.kind, mode }.format();
+        match self.summary.outcome {
+            BatchOutcome::Completed if has_no_tasks => progress.print_info("titan: nothing to do"),
+            // A successful `titan map` prints only the output of its tasks.
+            BatchOutcome::Completed if batch.kind == BatchKind::Command => {}
+            BatchOutcome::Completed
+            | BatchOutcome::TasksFailed
+            | BatchOutcome::Cancelled
+            | BatchOutcome::InvalidValues => {
+                progress.print_info(&(summary_text() + &self.next_steps()));
+            }
+            BatchOutcome::NoWorkers => {
+                self.explain_no_workers();
+                if !self.is_final {
+                    progress.print_always(&format!(
+                        "{}; or cancel with: {}",
+                        self.resume_hint(),
+                        self.presenter.format_command("cancel")
+                    ));
+                }
+            }
+            // The task's failure message already names the file that could not be written.
+            BatchOutcome::ResultsNotWritten => {
+                let precondition = match self.run_report.task_write_error.as_ref().map(io::Error::kind) {
+                    Some(io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => "after freeing disk space",
+                    _ => "after fixing the write error",
+                };
+                progress.print_always(&format!("{precondition}, {}", self.resume_hint()));
+                progress.print_info(&summary_text());
+            }
+            BatchOutcome::WriteFailed if self.run_report.write_error.is_some() => {
+                progress.print_info(&self.resume_hint());
+            }
+            BatchOutcome::Interrupted(_) => self.explain_interruption(),
+            BatchOutcome::WriteFailed | BatchOutcome::BrokenPipe | BatchOutcome::Detached => {}
+        }
+    }
+
+    fn explain_interruption(&self) {
+        let TerminalPresenter { batch, progress, stored_batch, .. } = self.presenter;
+        let completion = self.summary.completion;
+        let completed = completion.map_or(self.summary.tally.completed, |completion| completion.completed);
+        let total =
+            completion.map_or(completed, |completion| completion.completed + completion.failed + completion.cancelled);
+        let total = if self.run_report.has_open_jobs { "?".to_owned() } else { total.to_string() };
+        let is_cancelled = self.run_report.is_cancelled();
+        if let Some(IncompleteInputNotice { message, hint }) = self.seal_incomplete_input().filter(|_| !is_cancelled) {
+            progress.print_info(&format!("titan: {message}; {hint}"));
+        }
+        let hint = if stored_batch.has_unprinted_results() {
+            format!(
+                "the batch was cancelled; print its remaining output with: {}",
+                self.presenter.format_command("resume")
+            )
+        } else if is_cancelled {
+            "the batch was cancelled and cannot be resumed".to_owned()
+        } else {
+            self.resume_hint()
+        };
+        let has_only_services = batch.jobs.iter().all(|job| job.service.is_some());
+        progress.print_info(&match has_only_services && !is_cancelled {
+            true => {
+                format!("all services have stopped; restart them with: {}", self.presenter.format_command("resume"))
+            }
+            false => format!("interrupted: {completed} of {total} done; {hint}"),
+        });
+    }
+
+    fn explain_unread_values(&self, reason: &str) {
+        let saved_pipe = self.presenter.directory.saved_pipe();
+        let is_unsplittable = saved_pipe.is_some_and(SavedPipe::is_unsplittable);
+        let IncompleteInputNotice { message, hint } =
+            self.seal_incomplete_input().filter(|_| !is_unsplittable).unwrap_or_else(|| {
+                // Values from a pipe are saved with the batch, so the user cannot correct them and resume.
+                let fix = match saved_pipe {
+                    Some(_) if is_unsplittable => "correct the input, and pass it to a new 'titan map'".to_owned(),
+                    Some(_) => "pass the remaining values to a new 'titan map'".to_owned(),
+                    None => format!("fix the problem, then run: {}", self.presenter.format_command("resume")),
+                };
+                let hint = format!(
+                    "{fix}; to discard the remaining tasks instead, run: {}",
+                    self.presenter.format_command("cancel")
+                );
+                IncompleteInputNotice { message: printable(reason), hint }
+            });
+        self.presenter.progress.print_always(&format!("error: some tasks were not run: {message}\n  hint: {hint}"));
+    }
+
+    fn explain_no_workers(&self) {
+        let TerminalPresenter { batch, progress, smaller_tasks_hint, .. } = self.presenter;
+        let tally = self.summary.tally;
+        let headline = match batch.cluster.scheduler.min_workers {
+            0 | 1 => "no usable workers".to_owned(),
+            min_workers if min_workers as usize > batch.cluster.hosts.len() => {
+                format!(
+                    "min_workers = {min_workers}, but the batch has only {}",
+                    pluralize(batch.cluster.hosts.len() as u64, "host")
+                )
+            }
+            min_workers => format!("not enough usable workers (min_workers = {min_workers})"),
+        };
+        let mut lines = vec![format!("error: {headline}:")];
+        let mut reported_errors = HashSet::new();
+        for host in tally.current_hosts() {
+            let pool = batch.cluster.find_host(&host.name).and_then(Host::pool);
+            // The hosts of a pool usually fail with the same error, so list each error once per pool.
+            if pool.is_some_and(|pool| !reported_errors.insert((pool.name, host.last_error.clone()))) {
+                continue;
+            }
+            let (reason, hint) =
+                host.last_error.clone().unwrap_or_else(|| (host.display_state_name().to_owned(), None));
+            let hint = hint.map(|hint| format!(" ({hint})")).unwrap_or_default();
+            lines.push(format!("  {}: {reason}{hint}", printable(&host.name)));
+        }
+        if tally.current_hosts().any(HostTally::has_lost_contact) {
+            lines.push(
+                "  tasks on lost hosts keep running until the lease expires; 'titan resume' reconnects to those hosts"
+                    .to_owned(),
+            );
+        }
+        if let Some(hint) = smaller_tasks_hint
+            && tally.hosts.iter().any(|host| host.has_insufficient_memory)
+        {
+            lines.push(format!("  hint: {hint}"));
+        }
+        progress.print_always(&lines.join("\n"));
+    }
+
+    /// Returns hints on how to inspect and retry failed tasks, or an empty string if no task has failed.
+    fn next_steps(&self) -> String {
+        let TerminalPresenter { batch, progress, .. } = self.presenter;
+        let tally = self.summary.tally;
+        let first_failed_task =
+            tally.failures.iter().find(|group| !group.is_cancelled).and_then(|group| group.tasks.iter().min());
+        let Some(task) = first_failed_task
+            .filter(|_| matches!(self.summary.outcome, BatchOutcome::TasksFailed | BatchOutcome::Cancelled))
+        else {
+            return String::new();
+        };
+        let retry_hint =
+            format!("\n  retry failed tasks with: {}", self.presenter.format_command("resume --retry-failed"));
+        let missing_file = tally.failures.iter().find_map(|group| {
+            let job = batch.jobs.get(group.tasks.first()?.job.0 as usize)?;
+            missing_file_hint::suggest(batch, job, &progress.failure_examples.get(&group.reason)?)
+        });
+        let hint = missing_file.map(|hint| format!("\n  hint: {hint}")).unwrap_or_default();
+        let Some(task_arg) = progress.monitor.names.logs_argument(*task) else { return hint + &retry_hint };
+        let task_arg = shell::join_quoted(&[task_arg.into_bytes()]);
+        let task_arg = printable(&String::from_utf8_lossy(&task_arg));
+        format!("{hint}\n  show a task's output with: {} {task_arg}{retry_hint}", self.presenter.format_command("logs"))
+    }
+
+    /// If the values saved from a pipe may be incomplete, stops saving more and returns a notice on how to continue.
+    fn seal_incomplete_input(&self) -> Option<IncompleteInputNotice> {
+        self.presenter.directory.saved_pipe()?.seal_incomplete_input(&self.presenter.format_command("resume"))
+    }
+
+    fn resume_hint(&self) -> String {
+        let detach_flag = if background::is_background_process() { " --detach" } else { "" };
+        let retry_flag = if self.run_report.task_write_error.is_some() { " --retry-failed" } else { "" };
+        format!("resume with: {}", self.presenter.format_command(&format!("resume{detach_flag}{retry_flag}")))
+    }
+}

@@ -1,0 +1,150 @@
+//! `--resume` and `--resume-failed`: skips the tasks that are already in the job log.
+//!
+//! As in GNU parallel, tasks are matched by number only, so a log can be continued after its list of values has grown.
+//! Titan warns if the log has a different command for the same number.
+
+use titan_collections::SortedMap;
+use titan_config::text::{pluralize, printable, truncate_chars};
+use titan_engine::tasks::command::command_line;
+use titan_lifecycle::logs::joblog;
+use titan_manager::journal::{JournalEntry, RecoveredState};
+use titan_manager::{ManagerRecord, TaskLifecycle, TaskOutcome};
+use titan_proto::id::{JobId, TaskId};
+use titan_spec::batch::{Batch, Job, JobValues};
+use titan_store::dir::BatchDir;
+use titan_store::{now_ms, values};
+
+use super::args::PrintingOptions;
+use super::unlogged_results::UnloggedResults;
+use crate::exit::{self, CliError};
+use crate::stdio::warning_handler;
+
+/// ID of the only job in a `titan map` batch.
+const MAP_JOB_ID: JobId = JobId(0);
+/// Maximum length of a command in a warning.
+const MAX_COMMAND_CHARS: usize = 80;
+
+/// The tasks to skip, as a map from task index to the command in the job log.
+pub(super) type LoggedTasks = SortedMap<u32, Vec<u8>>;
+
+/// Reads the tasks to skip from the job log. The result is empty without `--resume` or `--resume-failed`.
+pub(super) fn read_logged_tasks(options: &PrintingOptions) -> Result<LoggedTasks, CliError> {
+    let PrintingOptions { joblog: Some(path), resume, resume_failed, .. } = options else {
+        return Ok(LoggedTasks::new());
+    };
+    if !resume && !resume_failed {
+        return Ok(LoggedTasks::new());
+    }
+    let log_entries = joblog::read(path).map_err(|error| {
+        let hint = "specify a file written by --joblog, or a new file";
+        CliError::with_hint(exit::USAGE, format!("--joblog {error}"), hint)
+    })?;
+    let mut logged_tasks = LoggedTasks::new();
+    for joblog::JobLogEntry { sequence, succeeded, command } in log_entries {
+        let index = sequence.checked_sub(1).and_then(|index| u32::try_from(index).ok());
+        if let Some(index) = index.filter(|_| succeeded || !resume_failed) {
+            logged_tasks.insert(index, command);
+        }
+    }
+    Ok(logged_tasks)
+}
+
+/// Records `logged_tasks` as completed in the journal of a new batch, as if an earlier run had executed them.
+///
+/// The tasks in `unlogged_results` are recorded as finished but not reported, so their output is still printed.
+pub(super) fn skip_finished_tasks(
+    logged_tasks: &LoggedTasks,
+    unlogged_results: Option<&UnloggedResults>,
+    batch: &Batch,
+    directory: &BatchDir,
+    recovered: &mut RecoveredState,
+) -> Result<(), CliError> {
+    let last_index = logged_tasks
+        .last_key_value()
+        .map(|(index, _)| *index)
+        .max(unlogged_results.and_then(UnloggedResults::last_index));
+    let (Some(last_index), Some(Job { values: JobValues::Lists(lists), .. })) = (last_index, batch.jobs.first()) else {
+        return Ok(());
+    };
+    let values = values::open(lists, &batch.working_dir, directory.saved_pipe(), &warning_handler(false))?.values;
+    let mut task_count = 0;
+    let mut entries = Vec::new();
+    let mut mismatches = Vec::new();
+    for (index, task_values) in (0..=last_index).zip(values) {
+        let task_values = task_values.map_err(|reason| CliError::new(exit::USAGE, reason))?;
+        let task = TaskId { job: MAP_JOB_ID, index };
+        let command = command_line(&batch.jobs[0], &task_values, u64::from(index) + 1);
+        entries.push(JournalEntry::ValuesRead { task, values: task_values });
+        if let Some(logged_command) = logged_tasks.get(&index) {
+            mismatches.extend((!eq_ignoring_quoting(logged_command, &command)).then_some((
+                index,
+                logged_command,
+                command,
+            )));
+            entries.extend([
+                JournalEntry::Manager { record: completed_record(task), at_ms: now_ms() },
+                JournalEntry::TaskReported { task },
+            ]);
+        } else if let Some(unlogged_results) = unlogged_results
+            && let Some(outcome) =
+                unlogged_results.copy_result(index, &command, directory).map_err(titan_config::Error::from)?
+        {
+            entries.push(JournalEntry::Manager {
+                record: ManagerRecord::TaskFinished { outcome, summary: None },
+                at_ms: now_ms(),
+            });
+        }
+        task_count = index + 1;
+    }
+    let job_grown = ManagerRecord::JobGrown { job: MAP_JOB_ID, task_count };
+    entries.push(JournalEntry::Manager { record: job_grown, at_ms: now_ms() });
+    directory.journal().write(entries.iter().cloned(), None);
+    entries.into_iter().for_each(|entry| recovered.add(entry, true));
+    if let Some((index, logged_command, command)) = mismatches.first() {
+        let format_command =
+            |command: &[u8]| truncate_chars(&printable(&String::from_utf8_lossy(command)), MAX_COMMAND_CHARS);
+        crate::stdio::print_stderr(&format!(
+            "titan: warning: skipped {} that the job log lists with a different command (task {} was '{}' and is now \
+             '{}'); --resume matches tasks by number only",
+            pluralize(mismatches.len() as u64, "task"),
+            index + 1,
+            format_command(logged_command),
+            format_command(command),
+        ));
+    }
+    Ok(())
+}
+
+fn completed_record(task: TaskId) -> ManagerRecord {
+    let outcome = TaskOutcome {
+        task,
+        state: TaskLifecycle::Completed,
+        attempt: None,
+        attempt_count: 0,
+        host: None,
+        has_result: false,
+        process: None,
+        reason: None,
+    };
+    ManagerRecord::TaskFinished { outcome, summary: None }
+}
+
+/// Compares two shell command lines, ignoring quoting and whitespace. GNU parallel quotes differently from Titan.
+fn eq_ignoring_quoting(a: &[u8], b: &[u8]) -> bool {
+    let strip_quoting = |line: &[u8]| {
+        let is_quoting = |byte: &u8| b"'\"\\$".contains(byte) || byte.is_ascii_whitespace() || *byte == 0;
+        line.iter().copied().filter(|byte| !is_quoting(byte)).collect::<Vec<u8>>()
+    };
+    strip_quoting(a) == strip_quoting(b)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn command_comparison_ignores_quoting() {
+        assert!(eq_ignoring_quoting(b"echo a\\ b", b"echo 'a b'") && eq_ignoring_quoting(b"echo a\0b", b"echo 'a\nb'"));
+        assert!(!eq_ignoring_quoting(b"echo a", b"echo b"));
+    }
+}

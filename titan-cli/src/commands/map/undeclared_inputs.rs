@@ -1,0 +1,87 @@
+//! Detects local files that the user forgot to declare as inputs.
+//!
+//! Tasks that run in a scratch directory see only their declared inputs. This module checks whether the first value or
+//! the program is a local file that they would not find.
+
+use std::cell::LazyCell;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
+use titan_config::cluster::Reach;
+use titan_config::text::printable;
+use titan_config::values::combine::ValueRow;
+use titan_engine::tasks::command::task_files;
+use titan_project::files::listing::InputFile;
+use titan_project::files::{TaskFiles, listing};
+use titan_project::snapshot::list_shared_inputs;
+use titan_spec::batch::{Batch, Job};
+
+use crate::exit::{self, CliError};
+
+/// Checks the files of the first task. The error names the undeclared file and the option to add.
+pub(super) fn check(
+    batch: &Batch,
+    job: &Job,
+    command: &[Vec<u8>],
+    first_values: Option<&ValueRow>,
+) -> Result<(), CliError> {
+    let remote_hosts: Vec<&str> =
+        batch.cluster.hosts.iter().filter(|host| host.reach != Reach::Local).map(|host| host.name.as_str()).collect();
+    let files = match first_values {
+        Some(values) if !remote_hosts.is_empty() => {
+            task_files(job, values, 1, true).map_err(|error| CliError::new(exit::USAGE, error))?
+        }
+        // Ignore an invalid path here. Its task reports the error when it runs.
+        Some(values) => task_files(job, values, 1, true).unwrap_or_default(),
+        None => TaskFiles::default(),
+    };
+    // Ignore a missing input here. Its task reports the error when it runs.
+    let declared_inputs: LazyCell<Vec<InputFile>, _> = LazyCell::new(|| {
+        let shared_inputs = list_shared_inputs(batch, job, None).unwrap_or_default().files;
+        shared_inputs.into_iter().chain(listing::list(Path::new(""), &files.inputs).unwrap_or_default()).collect()
+    });
+    let is_undeclared_file = |arg: &[u8]| {
+        let path = Path::new(OsStr::from_bytes(arg));
+        let task_path = arg.strip_prefix(b"./").unwrap_or(arg);
+        // Also compare canonical paths, because an input declared as `DIR/./PATH` has a different path in the task
+        // directory.
+        let canonical_path = std::fs::canonicalize(path).unwrap_or_default();
+        path.is_file()
+            && !declared_inputs.iter().any(|input| input.task_path == task_path || input.local_path == canonical_path)
+    };
+    let undeclared_error = |arg: &[u8], option: &str| {
+        let arg = printable(&String::from_utf8_lossy(arg));
+        let message = match remote_hosts.is_empty() {
+            _ if job.sync.is_some() => format!("'{arg}' is a local file that --sync leaves out: add {option}"),
+            true => format!("'{arg}' is a local file, but tasks run in scratch directories: add {option} or --sync"),
+            false => format!(
+                "'{arg}' is a local file, but tasks run on {}: add {option} to upload the file, or --sync \
+                 to upload the current directory (on a shared file system, use --workdir DIR instead; to skip this check, use --no-stage-check)",
+                remote_hosts.join(", ")
+            ),
+        };
+        Err(CliError::new(exit::USAGE, message))
+    };
+    // If all hosts are local, a value that matches a file may be intended only as a name.
+    let value = first_values.and_then(|values| values.first()).filter(|_| !remote_hosts.is_empty());
+    if let Some(value) = value.filter(|value| is_undeclared_file(value)) {
+        return undeclared_error(value, "-i {}");
+    }
+    let program = command.first().filter(|arg| arg.contains(&b'/') && arg.first() != Some(&b'/'));
+    if let Some(program) = program.filter(|arg| is_undeclared_file(arg)) {
+        if Path::new(OsStr::from_bytes(program)).ancestors().any(|dir| dir.join("pyvenv.cfg").exists()) {
+            let message = format!(
+                "'{}' is in a local virtual environment, which tasks do not get",
+                printable(&String::from_utf8_lossy(program))
+            );
+            return Err(CliError::with_hint(
+                exit::USAGE,
+                message,
+                "add --venv, and name the program without its directory",
+            ));
+        }
+        return undeclared_error(program, &format!("--base {}", printable(&String::from_utf8_lossy(program))));
+    }
+    Ok(())
+}

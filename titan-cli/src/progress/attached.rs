@@ -1,0 +1,98 @@
+//! Progress bars for `titan attach`, which shows a batch that another process runs.
+
+use titan_config::text::printable;
+use titan_engine::tally::{HostStatus, HostTally};
+use titan_manager::TaskCounts;
+use titan_store::progress::{BatchProgress, WorkerProgress};
+use titan_store::shutdown::ShutdownReason;
+
+use super::bars::BarRenderer;
+use super::format_total;
+use super::renderer::{ProgressSnapshot, RendererHandle};
+
+pub(crate) struct AttachedProgress {
+    batch_name: String,
+    /// `None` until the first update.
+    renderer: Option<RendererHandle>,
+}
+
+impl AttachedProgress {
+    pub(crate) fn new(batch_name: &str) -> Self {
+        Self { batch_name: batch_name.to_owned(), renderer: None }
+    }
+
+    /// Renders the progress that the other process has published.
+    pub(crate) fn update(&mut self, progress: &BatchProgress) {
+        let renderer = self.renderer.get_or_insert_with(|| {
+            RendererHandle::spawn(Box::new(BarRenderer::new(&self.batch_name, progress.workers.len(), None)))
+        });
+        renderer.tick(|| to_snapshot(progress));
+    }
+
+    /// Erases the bars, so that other output can be written. The next update redraws them.
+    pub(crate) fn erase(&self) {
+        if let Some(renderer) = &self.renderer {
+            let _ = renderer.write_exclusive(|| ());
+        }
+    }
+
+    /// Removes the bars after a signal. After Ctrl-C, also erases the `^C` that the terminal has echoed.
+    pub(crate) fn finish_after_signal(&self, reason: ShutdownReason) {
+        if let (Some(renderer), ShutdownReason::Interrupt) = (&self.renderer, reason) {
+            renderer.submit(|renderer| renderer.on_interrupt());
+        }
+        self.finish();
+    }
+
+    pub(crate) fn finish(&self) {
+        self.renderer.iter().for_each(RendererHandle::finish);
+    }
+}
+
+fn to_snapshot(progress: &BatchProgress) -> ProgressSnapshot {
+    let &BatchProgress { total, scheduled, running, completed, failed, cancelled, is_growing, .. } = progress;
+    let counts = TaskCounts { total, scheduled, running, completed, failed, cancelled, is_growing };
+    let mut status_line = format!("{}/{}", completed + failed + cancelled, format_total(&counts));
+    if failed > 0 {
+        status_line.push_str(&format!(", {failed} failed"));
+    }
+    progress.wait_reasons.iter().for_each(|reason| status_line.push_str(&format!("; {}", printable(reason))));
+    ProgressSnapshot { status_line, counts, hosts: progress.workers.iter().map(to_host_tally).collect() }
+}
+
+fn to_host_tally(worker: &WorkerProgress) -> HostTally {
+    let (state, is_quarantined) = HostStatus::from_name(&worker.state);
+    HostTally {
+        name: worker.host.clone(),
+        state,
+        is_quarantined,
+        is_drained: worker.state.starts_with("drain"),
+        completed: worker.completed,
+        running: worker.running.len() as u64,
+        last_error: worker.reason.clone().map(|reason| (reason, None)),
+        ..HostTally::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use titan_manager::journal::HostTraffic;
+
+    use super::*;
+
+    #[test]
+    fn host_state_names_round_trip() {
+        for state_name in ["starting", "healthy", "quarantined", "drained", "unhealthy", "restarting", "away", "down"] {
+            let worker = WorkerProgress {
+                host: "a".into(),
+                state: state_name.into(),
+                completed: 3,
+                faults: 0,
+                traffic: HostTraffic::default(),
+                reason: None,
+                running: Vec::new(),
+            };
+            assert_eq!(to_host_tally(&worker).state_name(), state_name);
+        }
+    }
+}

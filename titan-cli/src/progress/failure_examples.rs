@@ -1,0 +1,64 @@
+//! Collects one failed task per failure reason, so that the summary can show its stderr and how to reproduce it.
+
+use std::io;
+use std::sync::{Arc, Mutex};
+
+use titan_collections::SortedMap;
+use titan_engine::sinks::record::TaskRecord;
+use titan_manager::TaskLifecycle;
+use titan_platform::sync::lock;
+use titan_proto::capture::CaptureChannel;
+use titan_store::spool::Spool;
+
+/// Maximum number of failure reasons for which an example is stored.
+const MAX_EXAMPLES: usize = 100;
+/// Maximum number of bytes that are stored from the end of a task's stderr.
+const MAX_TAIL_BYTES: usize = 8_000;
+
+/// The first task that failed for a particular reason.
+#[derive(Debug, Clone)]
+pub(crate) struct FailureExample {
+    /// The tail of the task's stderr, without ANSI escape codes.
+    pub(crate) stderr: String,
+    pub(crate) index: u32,
+    pub(crate) values: Vec<Vec<u8>>,
+    /// The task's command, quoted for pasting into a shell.
+    pub(crate) command: String,
+}
+
+/// Failure examples, keyed by failure reason. Clones share the same map.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct FailureExamples(Arc<Mutex<SortedMap<String, FailureExample>>>);
+
+impl FailureExamples {
+    /// Stores a finished task as an example if it is the first to fail for its reason.
+    pub(crate) fn record_if_new(&self, record: &TaskRecord, spool: &Spool) -> io::Result<()> {
+        let Some(reason) = record.outcome.reason.as_ref().filter(|_| record.outcome.state == TaskLifecycle::Failed)
+        else {
+            return Ok(());
+        };
+        let mut examples = lock(&self.0);
+        if examples.len() >= MAX_EXAMPLES || examples.contains_key(reason) {
+            return Ok(());
+        }
+        let mut tail: Vec<u8> = Vec::new();
+        record.for_each_output_chunk(spool, |channel, bytes| {
+            if channel == CaptureChannel::Stderr {
+                tail.extend_from_slice(bytes);
+                let excess_bytes = tail.len().saturating_sub(MAX_TAIL_BYTES);
+                tail.drain(..excess_bytes);
+            }
+            Ok(())
+        })?;
+        let stderr = console::strip_ansi_codes(&String::from_utf8_lossy(&tail)).into_owned();
+        let index = record.outcome.task.index;
+        let values = record.invocation.values.clone();
+        let command = String::from_utf8_lossy(&record.invocation.command).into_owned();
+        examples.insert(reason.clone(), FailureExample { stderr, index, values, command });
+        Ok(())
+    }
+
+    pub(crate) fn get(&self, reason: &str) -> Option<FailureExample> {
+        lock(&self.0).get(reason).cloned()
+    }
+}

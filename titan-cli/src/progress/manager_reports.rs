@@ -1,0 +1,182 @@
+//! Formats the manager's reports as messages for the user.
+
+use titan_config::text::{pluralize, printable, truncate_chars};
+use titan_config::units::human_duration;
+use titan_manager::{ControlCommand, HostId, ManagerReport};
+
+use super::{DedupKey, MAX_DISPLAYED_ATTEMPT_LIMIT, MAX_REASON_CHARS, MAX_REPORTED_FAILURES, ProgressDisplay};
+
+/// Describes a control command that the user has issued, such as a pause or a drain.
+pub(crate) fn describe_control(control: &ControlCommand, host_name: impl Fn(HostId) -> String) -> String {
+    let host_names =
+        |hosts: &[HostId]| printable(&hosts.iter().map(|host| host_name(*host)).collect::<Vec<_>>().join(", "));
+    match control {
+        ControlCommand::Cancel(tasks) => format!("cancelling {}", pluralize(tasks.len() as u64, "task")),
+        ControlCommand::Retry(tasks) => format!("retrying {}", pluralize(tasks.len() as u64, "failed task")),
+        ControlCommand::AddValues(values) => format!("adding {}", pluralize(values.len() as u64, "task")),
+        ControlCommand::Pause => "paused; running tasks will finish".to_owned(),
+        ControlCommand::Unpause => "continuing after a pause".to_owned(),
+        ControlCommand::Drain(hosts) => format!("draining {}", host_names(hosts)),
+        ControlCommand::DeclareDead(hosts) => format!("declared dead: {}", host_names(hosts)),
+        ControlCommand::Undrain(hosts) => format!("back in use: {}", host_names(hosts)),
+        ControlCommand::SetSlots(hosts, slots) => {
+            format!("{} on {}", pluralize((*slots).into(), "slot"), host_names(hosts))
+        }
+    }
+}
+
+impl ProgressDisplay {
+    pub(super) fn format_report(&mut self, report: &ManagerReport) -> Option<String> {
+        self.format_host_report(report).or_else(|| self.format_task_report(report))
+    }
+
+    fn format_host_report(&mut self, report: &ManagerReport) -> Option<String> {
+        let host_name = |host: &titan_manager::HostId| printable(self.monitor.tally.host_name(*host));
+        match report {
+            ManagerReport::Control(control) => {
+                Some(describe_control(control, |host| self.monitor.tally.host_name(host).to_owned()))
+            }
+            ManagerReport::SlotsReduced { host, usable_slots, slots, reason }
+                if self.reported.insert(DedupKey::SlotsReduced(*host)) =>
+            {
+                let usable_tasks = pluralize((*usable_slots).into(), "task");
+                Some(format!(
+                    "{}: can run only {usable_tasks} of {slots} tasks at a time: {}",
+                    host_name(host),
+                    printable(reason)
+                ))
+            }
+            ManagerReport::TasksHeld { host, task_count, max_delay } => Some(format!(
+                "{}: {} may still be running and must not run twice; waiting up to {} more (until 10 s after the lease \
+                 expires)",
+                host_name(host),
+                pluralize(u64::from(*task_count), "task"),
+                human_duration(*max_delay)
+            )),
+            ManagerReport::Quarantined { host, consecutive_faults, reason, duration } => Some(format!(
+                "{}: {consecutive_faults} consecutive host failures (last: {}); quarantined for {}",
+                host_name(host),
+                truncate_chars(&printable(reason), MAX_REASON_CHARS),
+                human_duration(*duration)
+            )),
+            ManagerReport::QuarantineLifted { host, is_early } => {
+                let suffix = if *is_early { " early: no other host can run the pending tasks" } else { "" };
+                Some(format!("{}: quarantine lifted{suffix}", host_name(host)))
+            }
+            ManagerReport::NoHostsUp { timeout } => Some(format!(
+                "no host is available; waiting up to {} (--wait-for-hosts); you can also stop now \
+                 and run 'titan resume' later",
+                human_duration(*timeout)
+            )),
+            ManagerReport::Unhealthy { host, since_last_contact, requeued_count: 0 } => {
+                Some(format!("{}: no heartbeat for {}", host_name(host), human_duration(*since_last_contact)))
+            }
+            ManagerReport::Unhealthy { host, since_last_contact, requeued_count } => Some(format!(
+                "{}: no heartbeat for {}; also scheduling {requeued_count} of its tasks on other hosts",
+                host_name(host),
+                human_duration(*since_last_contact)
+            )),
+            ManagerReport::HealthyAgain { host } => Some(format!("{}: responding again", host_name(host))),
+            ManagerReport::InsufficientMemory { host, .. } => {
+                let last_error = self.monitor.tally.hosts[host.0 as usize].last_error.as_ref();
+                last_error.map(|(reason, _)| format!("{}: not used: {reason}", host_name(host)))
+            }
+            ManagerReport::WorkerLost { host, requeued_count } if self.verbosity > 1 => {
+                Some(format!("{}: {} requeued", host_name(host), pluralize(u64::from(*requeued_count), "task")))
+            }
+            _ => None,
+        }
+    }
+
+    fn format_task_report(&mut self, report: &ManagerReport) -> Option<String> {
+        let host_name = |host: &titan_manager::HostId| printable(self.monitor.tally.host_name(*host));
+        match report {
+            ManagerReport::AttemptFailed { task, host, reason, attempt_number, max_attempts, retry_after, .. } => {
+                self.failure_count += 1;
+                self.last_failed_task = Some(*task);
+                let label = self.monitor.names.label(*task);
+                let host = host_name(host);
+                let command_suffix = self.command_suffix(*task);
+                let retry_suffix = if retry_after.is_zero() {
+                    String::new()
+                } else {
+                    format!(", retrying in {}", human_duration(*retry_after))
+                };
+                // A service may be restarted indefinitely.
+                let limit_suffix = if *max_attempts > MAX_DISPLAYED_ATTEMPT_LIMIT {
+                    String::new()
+                } else {
+                    format!(" of {max_attempts}")
+                };
+                (self.failure_count <= MAX_REPORTED_FAILURES).then(|| {
+                    format!(
+                        "task {label} on {host}: {} (attempt {attempt_number}{limit_suffix}{retry_suffix}){command_suffix}",
+                        truncate_chars(&printable(reason), MAX_REASON_CHARS)
+                    )
+                })
+            }
+            ManagerReport::ReplicaReady { task, host, endpoint, .. } => {
+                let label = self.monitor.names.label(*task);
+                let host = host_name(host);
+                Some(format!("{} is ready on {host}: {endpoint}", printable(&label)))
+            }
+            ManagerReport::HostExcluded { task, host, reason } => {
+                // With a single host, the task fails, and that failure is reported instead.
+                let is_new = self.reported.insert(DedupKey::HostExcluded(*host)) && self.monitor.tally.hosts.len() > 1;
+                let label = self.monitor.names.label(*task);
+                is_new.then(|| {
+                    format!(
+                        "task {label} cannot run on {}: {}; trying another host",
+                        host_name(host),
+                        printable(reason)
+                    )
+                })
+            }
+            ManagerReport::SetupFailed { task, host, reason } => {
+                let is_new =
+                    self.reported.insert(DedupKey::SetupFailed(task.job, *host)) && self.monitor.tally.hosts.len() > 1;
+                let host = host_name(host);
+                let label = self.monitor.names.label(*task);
+                is_new.then(|| {
+                    format!("{host}: cannot run task {label} or other tasks of the same job: {}", printable(reason))
+                })
+            }
+            ManagerReport::Requeued { task, host, is_preempted } if *is_preempted || self.verbosity > 0 => {
+                let cause = if *is_preempted { "the allocation is about to expire" } else { "its GPU was taken" };
+                Some(format!(
+                    "task {} on {}: requeued, because {cause}",
+                    self.monitor.names.label(*task),
+                    host_name(host)
+                ))
+            }
+            ManagerReport::Adopted { task, host, .. } if self.verbosity > 0 => Some(format!(
+                "task {} is still running on {}{}",
+                self.monitor.names.label(*task),
+                host_name(host),
+                self.command_suffix(*task)
+            )),
+            ManagerReport::Started { task, host, .. } if self.verbosity > 0 => Some(format!(
+                "task {} started on {}{}",
+                self.monitor.names.label(*task),
+                host_name(host),
+                self.command_suffix(*task)
+            )),
+            ManagerReport::Completed { task, host, run_time, .. } if self.verbosity > 0 => Some(format!(
+                "task {} on {}: done in {}",
+                self.monitor.names.label(*task),
+                host_name(host),
+                human_duration(*run_time)
+            )),
+            ManagerReport::SpeculationStarted { task, host, elapsed } if self.verbosity > 0 => Some(format!(
+                "task {} has been running for {}; starting a speculative attempt on {}",
+                self.monitor.names.label(*task),
+                human_duration(*elapsed),
+                host_name(host)
+            )),
+            ManagerReport::LateOutcome { attempt, host } if self.verbosity > 1 => {
+                Some(format!("{}: ignoring the late result of attempt {attempt}", host_name(host)))
+            }
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,196 @@
+//! The [`Renderer`] trait, and the thread on which a renderer writes to stderr.
+//!
+//! A paused terminal (Ctrl-S) or a slow reader blocks only that thread, not the scheduler.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, Sender};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use kernels::PreviewPatch;
+use titan_manager::TaskCounts;
+
+use crate::stdio::print_stderr;
+use titan_engine::tally::HostTally;
+
+/// Maximum time to wait for queued lines to be written when the display finishes.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long output must be idle before the user is reminded of a prompt that has scrolled away.
+const REMINDER_DELAY: Duration = Duration::from_millis(500);
+const REMINDER_INTERVAL: Duration = Duration::from_secs(15);
+
+/// A style of progress display. The default methods print messages, but no progress.
+pub(super) trait Renderer: Send {
+    /// Prints a permanent line.
+    fn print_line(&mut self, line: &str) {
+        print_stderr(line);
+    }
+    /// Updates the progress. Called periodically.
+    fn tick(&mut self, _snapshot: &ProgressSnapshot) {}
+    /// Adds a patch to the live preview image.
+    fn show_preview(&mut self, _patch: &PreviewPatch) {}
+    /// Called after Ctrl-C, which the terminal echoes as `^C`.
+    fn on_interrupt(&mut self) {}
+    /// Erases the progress display, so that other output can be written. The next tick redraws it.
+    fn erase(&mut self) {}
+    /// Stops or restarts drawing.
+    fn set_hidden(&mut self, _is_hidden: bool) {}
+    /// Removes the progress display permanently.
+    fn finish(&mut self) {}
+}
+
+/// The state of a batch at one tick.
+#[derive(Debug, Clone)]
+pub(super) struct ProgressSnapshot {
+    /// A one-line summary, such as `12/64, 3.1/s, about 20 s left`.
+    pub(super) status_line: String,
+    pub(super) counts: TaskCounts,
+    pub(super) hosts: Vec<HostTally>,
+}
+
+/// A wrapper that pauses a renderer during an SSH prompt.
+///
+/// Messages and task output are still printed, so that a prompt never blocks a task.
+struct PausableRenderer {
+    inner: Box<dyn Renderer>,
+    prompt: Option<ActivePrompt>,
+}
+
+struct ActivePrompt {
+    reminder: String,
+    /// Time of the last output since the prompt or its latest reminder.
+    last_output_at: Option<Instant>,
+    reminded_at: Option<Instant>,
+}
+
+impl PausableRenderer {
+    fn record_output(&mut self) {
+        self.prompt.iter_mut().for_each(|prompt| prompt.last_output_at = Some(Instant::now()));
+    }
+}
+
+impl Renderer for PausableRenderer {
+    fn print_line(&mut self, line: &str) {
+        self.record_output();
+        self.inner.print_line(line);
+    }
+
+    fn tick(&mut self, snapshot: &ProgressSnapshot) {
+        let Some(prompt) = &mut self.prompt else { return self.inner.tick(snapshot) };
+        let is_due = prompt.reminded_at.is_none_or(|instant| instant.elapsed() >= REMINDER_INTERVAL);
+        if prompt.last_output_at.take_if(|instant| is_due && instant.elapsed() >= REMINDER_DELAY).is_some() {
+            prompt.reminded_at = Some(Instant::now());
+            self.inner.print_line(&prompt.reminder);
+        }
+    }
+
+    fn show_preview(&mut self, patch: &PreviewPatch) {
+        self.inner.show_preview(patch);
+    }
+
+    fn on_interrupt(&mut self) {
+        if self.prompt.is_none() {
+            self.inner.on_interrupt();
+        }
+    }
+
+    fn erase(&mut self) {
+        self.record_output();
+        self.inner.erase();
+    }
+
+    fn finish(&mut self) {
+        self.inner.finish();
+    }
+}
+
+type RenderAction = Box<dyn FnOnce(&mut PausableRenderer) + Send>;
+
+/// A handle to the renderer thread, which runs the submitted actions in order.
+#[derive(Clone)]
+pub(crate) struct RendererHandle {
+    actions: Sender<RenderAction>,
+    /// Whether a snapshot is queued. At most one is queued at a time.
+    has_pending_tick: Arc<AtomicBool>,
+}
+
+impl RendererHandle {
+    pub(super) fn spawn(renderer: Box<dyn Renderer>) -> Self {
+        let mut renderer = PausableRenderer { inner: renderer, prompt: None };
+        let (actions, receiver) = mpsc::channel::<RenderAction>();
+        let run_actions = move || receiver.into_iter().for_each(|action| action(&mut renderer));
+        // If the thread fails to start, nothing is displayed, but the batch still runs.
+        let _ = thread::Builder::new().name("screen".to_owned()).spawn(run_actions);
+        let handle = Self { actions, has_pending_tick: Arc::default() };
+        super::prompts::register(&handle);
+        handle
+    }
+
+    /// Hides the progress display and prints `announcement`, before an SSH prompt.
+    pub(super) fn pause(&self, announcement: String, reminder: String) {
+        let _ = self.actions.send(Box::new(move |pausable| {
+            pausable.inner.set_hidden(true);
+            pausable.inner.print_line(&announcement);
+            pausable.prompt = Some(ActivePrompt { reminder, last_output_at: None, reminded_at: None });
+        }));
+    }
+
+    pub(super) fn resume(&self) {
+        let _ = self.actions.send(Box::new(|pausable| {
+            pausable.prompt = None;
+            pausable.inner.set_hidden(false);
+        }));
+    }
+
+    /// Queues an action to run on the renderer thread.
+    pub(super) fn submit(&self, action: impl FnOnce(&mut dyn Renderer) + Send + 'static) {
+        let _ = self.actions.send(Box::new(|pausable| action(pausable)));
+    }
+
+    /// Prints a permanent line.
+    pub(crate) fn print_line(&self, line: &'static str) {
+        self.submit(|renderer| renderer.print_line(line));
+    }
+
+    /// Adds a patch to the live preview image.
+    pub(crate) fn show_preview(&self, patch: PreviewPatch) {
+        self.submit(move |renderer| renderer.show_preview(&patch));
+    }
+
+    /// Takes a snapshot and queues it for rendering, unless the previous snapshot is still queued.
+    pub(super) fn tick(&self, take_snapshot: impl FnOnce() -> ProgressSnapshot) {
+        if !self.has_pending_tick.swap(true, Ordering::Relaxed) {
+            let snapshot = take_snapshot();
+            let has_pending_tick = Arc::clone(&self.has_pending_tick);
+            self.submit(move |renderer| {
+                renderer.tick(&snapshot);
+                has_pending_tick.store(false, Ordering::Relaxed);
+            });
+        }
+    }
+
+    /// Erases the progress display, runs `write` on the renderer thread, and waits for its result.
+    ///
+    /// Returns `None` if the thread is not running.
+    pub(crate) fn write_exclusive<T: Send + 'static>(&self, write: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+        let (sender, receiver) = mpsc::channel();
+        self.submit(move |renderer| {
+            renderer.erase();
+            let _ = sender.send(write());
+        });
+        receiver.recv().ok()
+    }
+
+    /// Removes the progress display, and waits up to [`FLUSH_TIMEOUT`] for queued output. Lines can still be printed
+    /// later.
+    pub(super) fn finish(&self) {
+        let (sender, receiver) = mpsc::channel();
+        self.submit(move |renderer| {
+            renderer.finish();
+            let _ = sender.send(());
+        });
+        let _ = receiver.recv_timeout(FLUSH_TIMEOUT);
+    }
+}

@@ -1,0 +1,74 @@
+//! Helpers for printing results and messages, and for reading values from stdin.
+
+use std::fs::File;
+use std::io::{self, IsTerminal, Write};
+use std::os::fd::AsFd;
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+
+use titan_config::values::WarningHandler;
+
+use crate::exit::{self, CliError};
+
+/// A pipe that gets a copy of each message.
+static MESSAGE_PIPE: OnceLock<File> = OnceLock::new();
+
+/// Writes to stdout, and returns the exit code for success. A broken pipe becomes a silent error.
+pub(crate) fn print(text: impl AsRef<[u8]>) -> Result<u8, CliError> {
+    write_stdout(text.as_ref()).map(|()| exit::SUCCESS).map_err(|error| stdout_error(&error))
+}
+
+pub(crate) fn write_stdout(bytes: &[u8]) -> io::Result<()> {
+    let mut stdout = io::stdout().lock();
+    stdout.write_all(bytes).and_then(|()| stdout.flush())
+}
+
+/// Prints one line of JSON output with the given object kind.
+pub(crate) fn print_json(kind: &str, body: serde_json::Value) -> Result<u8, CliError> {
+    print(titan_engine::json::format_line(kind, body) + "\n")
+}
+
+/// Converts a failed write to stdout into a [`CliError`].
+pub(crate) fn stdout_error(error: &io::Error) -> CliError {
+    match error.kind() {
+        io::ErrorKind::BrokenPipe => CliError::silent(exit::BROKEN_PIPE),
+        _ => CliError::new(exit::CANNOT_WRITE, format!("cannot write to stdout: {error}")),
+    }
+}
+
+/// Writes a line to stderr, ignoring errors: a closed stderr must not stop a batch.
+pub(crate) fn print_stderr(line: &str) {
+    // Use a single write, so that task output cannot appear between the line and its newline.
+    let _ = io::stderr().write_all(format!("{line}\n").as_bytes());
+    copy_message(line);
+}
+
+/// Copies all subsequent messages to `pipe`, until its reader closes it.
+pub(crate) fn copy_messages_to(pipe: File) {
+    let _ = MESSAGE_PIPE.set(pipe);
+}
+
+/// Copies a message to the pipe set by [`copy_messages_to`], if any.
+pub(crate) fn copy_message(line: &str) {
+    let _ = MESSAGE_PIPE.get().map(|mut pipe| pipe.write_all(format!("{line}\n").as_bytes()));
+}
+
+/// Returns a handler for warnings about value lists. The handler prints them only if `is_enabled` is `true`.
+pub(crate) fn warning_handler(is_enabled: bool) -> WarningHandler {
+    Arc::new(move |line: &str| {
+        if is_enabled {
+            print_stderr(&format!("titan: {line}"));
+        }
+    })
+}
+
+/// Opens a file of values, or stdin if `path` is `-`.
+///
+/// If the file is a terminal, this disables SSH prompts, because the user's answer could be read as a value.
+pub(crate) fn open_values(path: &Path) -> io::Result<File> {
+    let file = if path == "-" { io::stdin().as_fd().try_clone_to_owned()?.into() } else { File::open(path)? };
+    if file.is_terminal() {
+        titan_launch::prompt::disable();
+    }
+    Ok(file)
+}

@@ -1,0 +1,204 @@
+//! Runs a batch on a background thread.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::thread;
+
+use titan_config::Error;
+use titan_config::cluster::Cluster;
+use titan_config::text::printable;
+use titan_control::client::ReplicaPlacement;
+use titan_engine::driver::BatchObserver;
+use titan_engine::driver::notification::Notification;
+use titan_engine::outcome::BatchOutcome;
+use titan_engine::run::EngineOptions;
+use titan_engine::runtime::block_on;
+use titan_engine::sinks::ResultReporter;
+use titan_engine::tally::BatchTally;
+use titan_lifecycle::{
+    BatchMonitor, FinishedRun, Frontend, LifecycleError, MessageLevel, NewBatch, OpenBatch, Presenter, StartOptions,
+    output_files,
+};
+use titan_manager::Manager;
+use titan_spec::batch::Batch as BatchSpec;
+use titan_store::shutdown::{ShutdownReason, ShutdownReceiver};
+use tokio::sync::mpsc::UnboundedSender;
+
+use super::hosts::{HostState, HostTracker};
+use super::warnings::WarningCollector;
+use super::{check_cluster, program_name};
+
+/// The batch-level output files, or the error that stopped the batch.
+pub(super) type RunResult = Result<Vec<PathBuf>, LifecycleError>;
+
+/// Returns a batch with no jobs, rooted at the current directory.
+pub(super) fn empty_batch(cluster: &Cluster) -> Result<BatchSpec, Error> {
+    check_cluster(cluster)?;
+    let working_dir = std::env::current_dir()?;
+    Ok(BatchSpec {
+        name: program_name(),
+        root: working_dir.clone(),
+        working_dir,
+        cluster: cluster.clone(),
+        ..BatchSpec::default()
+    })
+}
+
+/// An open batch that can be run on a thread or detached.
+pub(super) struct BatchRunner {
+    pub(super) open_batch: OpenBatch,
+    pub(super) warnings: Arc<WarningCollector>,
+}
+
+impl BatchRunner {
+    /// Creates a batch and snapshots its inputs, so the program may modify them as soon as this returns.
+    pub(super) fn create(
+        batch: BatchSpec,
+        batch_dir: Option<&Path>,
+        engine_options: EngineOptions,
+    ) -> Result<Self, LifecycleError> {
+        let warnings = Arc::new(WarningCollector::default());
+        let options =
+            StartOptions { batch_dir, command_line: program_name(), engine_options, ..StartOptions::default() };
+        Ok(Self { open_batch: NewBatch::create(batch, options, warnings.clone())?.open()?, warnings })
+    }
+
+    /// Runs the batch on a new thread. `on_exit` is called after the batch directory has been unlocked.
+    pub(super) fn spawn(
+        self,
+        reporter: Box<dyn ResultReporter>,
+        on_exit: impl FnOnce(RunResult) + Send + 'static,
+    ) -> Result<BatchThread, Error> {
+        let (shutdown_sender, shutdown) = ShutdownReceiver::channel();
+        let hosts = HostTracker::default();
+        let batch_thread = BatchThread { shutdown_sender, hosts: hosts.clone() };
+        thread::Builder::new().name("batch".to_owned()).spawn(move || on_exit(self.run(reporter, &hosts, shutdown)))?;
+        Ok(batch_thread)
+    }
+
+    fn run(mut self, reporter: Box<dyn ResultReporter>, hosts: &HostTracker, shutdown: ShutdownReceiver) -> RunResult {
+        let run = self.open_batch.prepare()?;
+        hosts.set_names(run.prepared.host_names());
+        let batch_dir = &run.handle.stored.path;
+        let mut presenter = SilentPresenter {
+            monitor: run.monitor(),
+            hosts,
+            warnings: &self.warnings,
+            batch_dir,
+            reporter: Some(reporter),
+        };
+        let FinishedRun { outcome, run_report } = block_on(run.execute(&mut presenter, shutdown))?;
+        match (outcome, run_report.feed_error) {
+            (BatchOutcome::NoWorkers, _) => Err(LifecycleError::NoWorkers(hosts.describe_errors())),
+            (_, Some(reason)) => Err(Error::usage(reason).into()),
+            (_, None) => run_report.output_files.map_err(LifecycleError::Write),
+        }
+    }
+
+    /// Starts the batch on its hosts.
+    pub(super) fn detach(mut self) -> Result<(), LifecycleError> {
+        outside_runtime(move || {
+            let run = self.open_batch.prepare()?;
+            let hosts = &HostTracker::default();
+            let batch_dir = &run.handle.stored.path;
+            let presenter =
+                SilentPresenter { monitor: run.monitor(), hosts, warnings: &self.warnings, batch_dir, reporter: None };
+            let result = block_on(run.detach(&ReplicaPlacement::Default, &presenter, ShutdownReceiver::channel().1));
+            // If detaching failed, the caller gets no ID with which to resume the batch, so discard it.
+            if !self.open_batch.handle.is_detached() {
+                self.open_batch.directory.discard();
+            }
+            result.map(drop)
+        })
+    }
+}
+
+/// Runs `f` on a separate thread.
+///
+/// `f` may start a Tokio runtime, which would panic if the calling thread is already inside one.
+pub(super) fn outside_runtime<T: Send>(f: impl FnOnce() -> T + Send) -> T {
+    thread::scope(|scope| scope.spawn(f).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+/// Converts an error for the functions that return [`Error`].
+pub(super) fn to_public_error(error: LifecycleError) -> Error {
+    match error {
+        LifecycleError::Write(error) => error.into(),
+        // Keep the error kinds of released versions, since they are part of the public API.
+        LifecycleError::NoWorkers(_) => Error::local(error),
+        LifecycleError::Interrupted { .. } => Error::usage("the batch was cancelled"),
+        error => error.into(),
+    }
+}
+
+/// A handle to the thread that is running a batch.
+#[derive(Debug)]
+pub(super) struct BatchThread {
+    shutdown_sender: UnboundedSender<ShutdownReason>,
+    hosts: HostTracker,
+}
+
+impl BatchThread {
+    pub(super) fn hosts(&self) -> Vec<HostState> {
+        self.hosts.states()
+    }
+
+    pub(super) fn stop(&self, reason: ShutdownReason) {
+        // Sending fails only if the batch has stopped already.
+        let _ = self.shutdown_sender.send(reason);
+    }
+}
+
+/// A presenter that prints nothing.
+struct SilentPresenter<'a> {
+    monitor: BatchMonitor,
+    hosts: &'a HostTracker,
+    warnings: &'a WarningCollector,
+    batch_dir: &'a Path,
+    reporter: Option<Box<dyn ResultReporter>>,
+}
+
+impl Presenter for SilentPresenter<'_> {
+    fn observer(&mut self) -> &mut dyn BatchObserver {
+        self
+    }
+
+    fn tally(&self) -> &BatchTally {
+        &self.monitor.tally
+    }
+
+    fn show(&self, level: MessageLevel, message: &str) {
+        if level != MessageLevel::Info {
+            self.warnings.warn(message);
+        }
+    }
+
+    fn take_reporter(&mut self) -> Result<Box<dyn ResultReporter>, Error> {
+        output_files::mark_direct_delivery(self.batch_dir)?;
+        Ok(self.reporter.take().expect("the reporter is taken only once per run"))
+    }
+}
+
+impl BatchObserver for SilentPresenter<'_> {
+    fn on_notification(&mut self, notification: &Notification) {
+        self.monitor.tally.on_notification(notification);
+        self.hosts.observe(notification);
+        if let Notification::HostWarning { host, text } = notification {
+            self.warnings.warn(&format!("{}: {}", self.monitor.tally.host_name(*host), printable(text)));
+        }
+    }
+
+    fn traces_messages(&self) -> bool {
+        false
+    }
+
+    fn publish_status(&mut self, manager: &Manager) {
+        self.monitor.expire_status();
+        self.on_refresh(manager);
+    }
+
+    fn on_refresh(&mut self, manager: &Manager) {
+        self.monitor.tick(manager);
+        self.hosts.tick(manager);
+    }
+}
